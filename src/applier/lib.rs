@@ -241,6 +241,10 @@ impl Applier {
             if let Some(view) = checked {
                 let checker = TableChecker::new(view, streams, inspector.clock.clone(), checks);
                 pullers.spawn(run_checks(checker, inspector.clone(), may_poll, drain));
+            } else if let Some(view) = inspector.local_leader.clone()
+                && view.reader.replica_schema().is_some()
+            {
+                pullers.spawn(guard_tables(view, checks, drain));
             }
             Ok(Self { leader, local_leader, inspector, draining, pullers })
         })
@@ -333,6 +337,19 @@ async fn limit_staging(
         () = drain_requested(&mut draining) => Ok(()),
         // If the leader has exited, its own task reports why.
         _ = staging_limit::enforce(&view, &streams) => Ok(()),
+    }
+}
+
+/// Makes a CDC source's tables at a PostgreSQL replica reject writes, until a drain is requested.
+async fn guard_tables(
+    view: inspector::LeaderView,
+    checks: watch::Sender<TableChecks>,
+    mut draining: watch::Receiver<bool>,
+) -> Result<(), ExitReason> {
+    tokio::select! {
+        biased;
+        () = drain_requested(&mut draining) => Ok(()),
+        () = table_check::guard_known_tables(view, checks) => Ok(()),
     }
 }
 

@@ -176,6 +176,10 @@ pub const SCHEMA_OVERDUE_POLL: Duration = Duration::from_secs(1);
 /// How often the table checker polls for something new to check.
 pub const TABLE_CHECK_TICK: Duration = Duration::from_millis(200);
 
+/// How long untorn waits before it tries again to make a table reject writes. An attempt can delay
+/// that table's rows by half a second.
+pub const GUARD_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
 /// When a server is removed, the maximum number of transactions that are logged as possibly lacking
 /// its part. The oldest are logged, because they are the likeliest to be affected.
 pub const DOUBTFUL_LISTED: usize = 20;

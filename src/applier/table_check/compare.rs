@@ -72,6 +72,10 @@ impl TableChecker {
             None => vec![SchemaComparison::Same; expected.len()],
         };
 
+        let copied = expected.iter().filter(|table| table.is_copied);
+        let copied = BTreeSet::from_iter(copied.map(|table| &table.definition.name));
+        self.guard.set_tables(copied.into_iter().cloned().collect());
+
         // Every stream gets an entry, even without results, because the caller indexes by stream.
         let mut results: CheckResults =
             self.definitions.keys().map(|name| (name.clone(), BTreeMap::new())).collect();

@@ -10,7 +10,10 @@
 //! its results as `TableChecks`, which the status reads through the `Inspector`.
 
 mod compare;
+mod guard;
 mod incidents;
+
+pub(crate) use guard::guard_known_tables;
 
 use super::host::Clock;
 use super::inspector::LeaderView;
@@ -22,6 +25,7 @@ use crate::schema_driver::{Publications, SchemaDriver, awaited_change, give_up_o
 use futures::future::{OptionFuture, join_all, join4};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use guard::WriteGuard;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,6 +79,8 @@ pub struct TableChecks {
     /// Why the replica's schema differs from the sources', although it is configured to follow
     /// them.
     pub schema_warning: Option<String>,
+    /// Which copied tables accept other clients' writes, although they should not.
+    pub guard_warnings: Vec<String>,
 }
 
 /// A stream's tables as its source defines them.
@@ -209,6 +215,7 @@ pub(super) struct TableChecker {
     /// The dropped tables whose rows this task has asked the replica to delete, each with the log
     /// position of that request.
     deletions: Vec<(OpenIncident, LogPosition)>,
+    guard: WriteGuard,
 }
 
 impl TableChecker {
@@ -230,6 +237,7 @@ impl TableChecker {
             lagging_since: BTreeMap::new(),
             checked_at: Instant::now(),
             deletions: Vec::new(),
+            guard: WriteGuard::default(),
         }
     }
 
@@ -387,8 +395,15 @@ impl TableChecker {
         {
             self.update_results(logged).await?;
         }
+        self.guard_tables().await?;
         self.confirm_results();
         Ok(())
+    }
+
+    /// Makes the copied tables reject writes, if they have changed or another attempt is due.
+    async fn guard_tables(&mut self) -> Result<(), Problem> {
+        let Some(replica) = self.view.reader.replica_schema() else { return Ok(()) };
+        self.guard.run_if_due(replica, &self.checks).await
     }
 
     /// Compares the tables, reviews the open incidents, and publishes the results.
@@ -396,6 +411,8 @@ impl TableChecker {
         // This is read first, because the comparison may miss what becomes visible while it runs.
         let is_visible = self.view.reader.is_visible(logged.last_visible_at);
         let mut results = self.compare().await?;
+        // A table rejects writes before its result is published.
+        self.guard_tables().await?;
         self.omit_lagging(&mut results);
         self.is_complete = self
             .definitions

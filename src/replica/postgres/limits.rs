@@ -193,6 +193,10 @@ pub const WORKERS_PROBED_EVERY: Duration = Duration::from_secs(10);
 /// futures together, as a session requires.
 pub const GUARDS_PIPELINED: usize = 25;
 
+/// How many tables the warning about missing triggers names, so that it stays readable. The next
+/// ones are named once those have their triggers.
+pub const UNGUARDED_TABLES_NAMED: usize = 50;
+
 /// For how long the last poll of a source's publication also serves as a poll of its schema. The
 /// publication is polled every two seconds while the stream is open.
 pub const OBSERVATION_AGE_MAX: Duration = Duration::from_secs(3);

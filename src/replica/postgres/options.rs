@@ -45,7 +45,7 @@ impl Default for ReplicaOptions {
         Self {
             synchronous_commit: true,
             missing: MissingPolicy::default(),
-            rejects_writes: false,
+            rejects_writes: true,
             refreshes_views: true,
             suspends_own_objects: true,
             direct_copy_from: DIRECT_COPY_FROM_BYTES,

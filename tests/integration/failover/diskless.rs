@@ -61,10 +61,8 @@ async fn nothing_is_lost_with_the_machine_in_a_copy_or_when_the_server_crashes()
 
     // The log says that this copy is visible, but the replica has not got it.
     let blocker = replica.connect().await;
-    blocker
-        .batch_execute("DELETE FROM filler; COMMIT; BEGIN; LOCK filler IN SHARE MODE")
-        .await
-        .unwrap();
+    replica.tamper("DELETE FROM filler").await;
+    blocker.batch_execute("BEGIN; LOCK filler IN SHARE MODE").await.unwrap();
     assert!(daemon.admin_command(&["recopy", "--table", "public.filler"]).status.success());
     replica
         .until_rows("SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'filler'::regclass")

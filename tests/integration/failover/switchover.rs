@@ -32,7 +32,7 @@ async fn site() -> ([Postgres; 2], [Postgres; 1], Daemon, String) {
                  INSERT INTO accounts SELECT id, 100 FROM generate_series(1::int8, 100) id WHERE {}", index + 1, belongs_to(index))).await;
     }
     shards[0].execute("INSERT INTO visits VALUES ('home'), ('home'), ('shop')").await;
-    let mut forward = Daemon::new(&by_hand(&replica, &shards, "reject_writes = true\n"));
+    let mut forward = Daemon::new(&by_hand(&replica, &shards, ""));
     start(&mut forward).await;
     let example = PAGE.split("```toml\n").nth(2).unwrap().split("```").next().unwrap();
     let back = example[example.find("[replica]").unwrap()..]

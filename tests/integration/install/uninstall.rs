@@ -84,7 +84,6 @@ async fn a_source_is_as_before_and_the_replica_keeps_its_data() {
     let sources = [source];
     let [source] = &sources;
     let mut daemon = init(&sources, &replica);
-    daemon.add_keys("replica", "reject_writes = true");
     daemon.start();
     until_equal(&daemon, &replica, &sources, &["accounts"]).await;
     replica.until_rows("SELECT FROM pg_trigger WHERE tgname = 'untorn_guard'").await;

@@ -1,5 +1,6 @@
 //! What a user of the daemon's machine can do with and without its token.
 
+use crate::tablets::cdc_source::output_text;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -9,7 +10,6 @@ use untorn_api::tablet::TabletLeader;
 use untorn_store::grpc::GrpcTablet;
 use untorn_support::daemon::{Daemon, binary, free_port, http_get, token_at};
 use untorn_support::local::{client_of, columns, put, rows};
-use untorn_support::output_text;
 
 /// Runs a command with another home directory, so that it finds no token by an address.
 fn elsewhere(home: &Path, arguments: &str) -> Output {

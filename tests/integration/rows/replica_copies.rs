@@ -106,7 +106,7 @@ async fn copies_become_visible_atomically_while_clients_read() {
 
     // The table is damaged at the replica, and copied again.
     replica
-        .execute(
+        .tamper(
             "UPDATE notes SET body = 'damaged' WHERE id = 5; DELETE FROM notes WHERE id = 7;
              INSERT INTO notes VALUES (-1, 'nobody wrote this', NULL)",
         )
@@ -144,7 +144,7 @@ async fn copies_become_visible_atomically_while_clients_read() {
 
     // A table that several servers have is replaced atomically on all of them, whichever one the
     // recopy names. Transfers continue meanwhile.
-    replica.execute("INSERT INTO filler VALUES (-1, 'nobody')").await;
+    replica.tamper("INSERT INTO filler VALUES (-1, 'nobody')").await;
     for target in [["--tablet", "shard-a"], ["--table", "public.accounts"]] {
         let blocked = BlockedCopies::at(old).await;
         let output = daemon.admin_command(&["recopy", target[0], target[1], "--format", "json"]);

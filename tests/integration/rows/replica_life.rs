@@ -206,7 +206,7 @@ async fn rows_without_a_key_are_changed_one_by_one() {
     }
     // Another client inserts one row at the replica and deletes another.
     replica
-        .execute("INSERT INTO lines VALUES ('nobody', 1); DELETE FROM lines WHERE line = 'y'")
+        .tamper("INSERT INTO lines VALUES ('nobody', 1); DELETE FROM lines WHERE line = 'y'")
         .await;
     let verified = daemon.admin_command(&["verify", "--table", "public.lines", "--format", "json"]);
     let report = &json_lines(&verified)[0]["tables"][0];
@@ -216,7 +216,7 @@ async fn rows_without_a_key_are_changed_one_by_one() {
     found.sort_unstable();
     assert_eq!(found, [r#""extra" "nobody""#, r#""missing" "y""#], "{verified:?}");
     replica
-        .execute("DELETE FROM lines WHERE line = 'nobody'; INSERT INTO lines VALUES ('y', 1)")
+        .tamper("DELETE FROM lines WHERE line = 'nobody'; INSERT INTO lines VALUES ('y', 1)")
         .await;
     // A large transaction, whose old rows conflict with its new ones in a unique index.
     replica.execute("CREATE UNIQUE INDEX ON lines (n) WHERE line = 'large'").await;
@@ -303,7 +303,7 @@ async fn a_row_without_a_key_that_is_not_there_has_its_table_copied_again() {
         ["1.50"],
         "the row should be matched at the replica's precision"
     );
-    replica.execute("DELETE FROM lines WHERE line = 'b'").await;
+    replica.tamper("DELETE FROM lines WHERE line = 'b'").await;
     server
         .execute("BEGIN; INSERT INTO items VALUES (1); DELETE FROM lines WHERE line = 'b'; COMMIT")
         .await;

@@ -298,7 +298,7 @@ async fn what_the_role_may_not_create_is_listed_and_a_dropped_slot_is_reported()
             "CREATE TABLE prices (id int8 PRIMARY KEY, price float4);
              CREATE ROLE applier LOGIN; CREATE SCHEMA untorn AUTHORIZATION applier;
              GRANT SET ON PARAMETER session_replication_role TO applier;
-             GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO applier;
+             GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON ALL TABLES IN SCHEMA public TO applier;
              ALTER ROLE applier SET default_transaction_read_only = on",
         )
         .await;

@@ -101,7 +101,7 @@ async fn read_during_crashes(variant: Variant) {
         // refused, and can be skipped.
         until_stream(&daemon, "stopped", "several source servers").await;
         bank[0].execute("INSERT INTO filler VALUES (1, 'after')").await;
-        replica.execute("DELETE FROM filler WHERE id < 1000000").await;
+        replica.tamper("DELETE FROM filler WHERE id < 1000000").await;
         assert!(daemon.admin_command(&["skip", &refused(&daemon)]).status.success());
     }
     until_equal(&daemon, &replica, &bank, &["filler"]).await;
@@ -135,7 +135,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
         .execute(
             "CREATE ROLE applier LOGIN; CREATE SCHEMA untorn AUTHORIZATION applier;
              GRANT SET ON PARAMETER session_replication_role TO applier;
-             GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO applier",
+             GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON ALL TABLES IN SCHEMA public TO applier",
         )
         .await;
     let servers = [source];
@@ -194,7 +194,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
 
     // The replica rejects a row. The cause names its key, the statement, PostgreSQL's message and
     // the transaction.
-    replica.execute("INSERT INTO items VALUES (-1, 'taken', 0, NULL)").await;
+    replica.tamper("INSERT INTO items VALUES (-1, 'taken', 0, NULL)").await;
     source.execute("INSERT INTO items VALUES (60, 'taken', 1, 'of the source')").await;
     until_stream(&daemon, "stopped", "(60)").await;
     let status = daemon.status().expect("a status");
@@ -209,7 +209,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
         assert!(cause.contains(part), "{part} in {cause}");
     }
     source.execute("UPDATE items SET price = 2 WHERE id = 60").await;
-    replica.execute("DELETE FROM items WHERE id = -1").await;
+    replica.tamper("DELETE FROM items WHERE id = -1").await;
     assert!(daemon.admin_command(&["retry"]).status.success());
     until_equal(&daemon, &replica, &servers, &all).await;
 
@@ -316,7 +316,7 @@ async fn every_kind_of_table_and_change_arrives_and_what_is_refused_is_named() {
         .await;
     let detach = "ALTER TABLE \"public\".\"parted\" DETACH PARTITION \"public\".\"parted_1\"";
     until_stream(&daemon, "stopped", detach).await;
-    replica.execute(&format!("{detach}; TRUNCATE parted_1")).await;
+    replica.tamper(&format!("{detach}; TRUNCATE parted_1")).await;
     daemon.admin_command(&["retry"]);
     until_equal(&daemon, &replica, &servers, &["parted", "parted_1"]).await;
 

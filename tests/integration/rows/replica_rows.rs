@@ -86,7 +86,7 @@ async fn rows_that_were_never_sent_come_with_a_copy() {
     source.execute("UPDATE few SET note = 'u' WHERE id % 2 = 0").await;
     until_equal(&daemon, &replica, &servers, &["parts", "few"]).await;
     // A row that was deleted at the replica does not stop the stream either.
-    replica.execute("DELETE FROM lines WHERE a = 1; DELETE FROM few WHERE id = 12").await;
+    replica.tamper("DELETE FROM lines WHERE a = 1; DELETE FROM few WHERE id = 12").await;
     source
         .execute("UPDATE lines SET b = 'y' WHERE a < 3; UPDATE few SET note = 'v' WHERE id = 12")
         .await;

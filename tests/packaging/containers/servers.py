@@ -117,7 +117,7 @@ def replica():
         CREATE ROLE untorn LOGIN PASSWORD '{PASSWORD}';
         CREATE SCHEMA untorn AUTHORIZATION untorn;
         GRANT SET ON PARAMETER session_replication_role TO untorn;
-        GRANT SELECT, INSERT, UPDATE, DELETE ON accounts TO untorn""")
+        GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON accounts TO untorn""")
     return server
 
 

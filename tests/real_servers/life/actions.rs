@@ -150,8 +150,8 @@ impl World {
     }
 
     async fn repair(&mut self, table: &str) -> Result<(), Failure> {
-        self.at_replica(&format!("DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table})"))
-            .await?;
+        let delete = format!("DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table})");
+        self.at_replica(&format!("{}; {delete}", untorn_support::postgres::AS_REPLICA)).await?;
         let line = format!("recopy --table public.{table}");
         self.note(format!("untorn {line}"));
         self.untorn.run(&line).map(drop).map_err(|error| self.failure(Kind::RemedyFailed, error))

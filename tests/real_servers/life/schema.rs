@@ -76,7 +76,7 @@ pub fn replica(setup: Setup) -> String {
         )
     } else {
         format!(
-            "{role} {} GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO \
+            "{role} {} GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON ALL TABLES IN SCHEMA public TO \
              untorn_writer",
             tables()
         )

@@ -47,6 +47,15 @@ pub enum SchemaComparison {
     Different(Problem),
 }
 
+/// The result of [`ReplicaSchema::guard`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct GuardOutcome {
+    /// Which tables still accept writes, and why.
+    pub warnings: Vec<String>,
+    /// Whether a table does not exist yet.
+    pub lacks_table: bool,
+}
+
 /// The table definitions of a replica that has its own catalog.
 #[async_trait]
 pub trait ReplicaSchema: Send + Sync {
@@ -54,10 +63,13 @@ pub trait ReplicaSchema: Send + Sync {
     async fn refresh(&self) -> Result<bool, Problem>;
 
     /// Compares each table with the catalog as of the last [`Self::refresh`], and returns the
-    /// results in the same order. Depending on the configuration, it also adds missing columns, and
-    /// guards the copied tables against other writers.
+    /// results in the same order. Depending on the configuration, it also adds missing columns.
     async fn compare(&self, tables: &[ExpectedTable<'_>])
     -> Result<Vec<SchemaComparison>, Problem>;
+
+    /// Makes these tables reject other clients' writes until a promotion, unless the configuration
+    /// allows those.
+    async fn guard(&self, tables: &[String]) -> Result<GuardOutcome, Problem>;
 
     /// Stores the layouts that were compared. Call it once every [`SchemaComparison::NeedsCopy`]
     /// has been acted on.

@@ -186,12 +186,15 @@ pub(crate) async fn not_empty(
     quoted: &str,
     relation: &str,
 ) -> Result<Problem, Failure> {
-    let referenced = "SELECT FROM pg_catalog.pg_constraint WHERE contype = 'f' AND confrelid = \
-         pg_catalog.to_regclass($1)";
-    let fix = if sql.query(referenced, &[&quoted]).await?.is_empty() {
+    let obstacles = "SELECT FROM pg_catalog.pg_constraint
+        WHERE contype = 'f' AND confrelid = pg_catalog.to_regclass($1)
+        UNION ALL SELECT FROM pg_catalog.pg_trigger
+        WHERE tgrelid = pg_catalog.to_regclass($1) AND tgname = 'untorn_guard'";
+    let fix = if sql.query(obstacles, &[&quoted]).await?.is_empty() {
         format!("TRUNCATE {relation};")
     } else {
-        // The server refuses to truncate a table that a foreign key references.
+        // The server refuses to truncate a table that a foreign key references, and a table that
+        // has been replicated before rejects writes.
         format!(
             "BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {relation}; COMMIT;"
         )

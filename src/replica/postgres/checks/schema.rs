@@ -34,7 +34,7 @@ use std::sync::Arc;
 use tokio_postgres::error::SqlState;
 use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::{ExpectedTable, ReplicaSchema, SchemaComparison, SchemaFollower};
-use untorn_api::tablet::schema::{RowFindings, TableProblems};
+use untorn_api::tablet::schema::{GuardOutcome, RowFindings, TableProblems};
 use untorn_core::definition::TableDefinition;
 use untorn_core::problem::{Kind, Problem, command};
 use untorn_core::record::TableSchema;
@@ -294,21 +294,24 @@ impl ReplicaSchema for SchemaCheck {
             }
             results.push(result);
         }
-
-        // Finally, make the copied tables reject other clients' writes, if that is configured.
-        let copied: Vec<_> = tables
-            .iter()
-            // The sources' pg_cron jobs are stored in another table, and the replica may have jobs
-            // of its own.
-            .filter(|table| {
-                table.is_copied && table.definition.name != crate::promotion::jobs::TABLE
-            })
-            .map(|table| &*table.definition.name)
-            .collect();
-        for catalog in catalogs.iter_mut() {
-            catalog.guard(self.options.rejects_writes.then_some(&copied)).await?;
-        }
         Ok(results)
+    }
+
+    async fn guard(&self, tables: &[String]) -> Result<GuardOutcome, Problem> {
+        // The sources' pg_cron jobs are stored in another table, and the replica may have jobs of
+        // its own.
+        let mut tables = Vec::from_iter(tables.iter().map(String::as_str));
+        tables.retain(|table| *table != crate::promotion::jobs::TABLE);
+
+        let mut outcome = GuardOutcome::default();
+        let mut catalogs = self.catalogs.lock().await;
+        for catalog in catalogs.iter_mut() {
+            let guarded = self.options.rejects_writes.then_some(&tables[..]);
+            outcome.warnings.extend(catalog.guard(guarded).await?);
+        }
+        let exists = |table: &&str| catalogs.iter().any(|it| it.tables.contains_key(*table));
+        outcome.lacks_table = self.options.rejects_writes && !tables.iter().all(exists);
+        Ok(outcome)
     }
 
     async fn save_layouts(&self) -> Result<(), Problem> {

@@ -11,11 +11,11 @@
 
 use super::begin_before_promotion;
 use crate::error::sql_state;
-use crate::limits::GUARDS_PIPELINED;
+use crate::limits::{GUARDS_PIPELINED, UNGUARDED_TABLES_NAMED};
 use crate::tables::catalog_watch::CatalogWatch;
 use futures::future::join_all;
 use tokio_postgres::error::SqlState;
-use untorn_core::problem::{Kind, Problem};
+use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
 /// The outer function's schema. No version of untorn replicates a schema with this prefix. If the
@@ -122,63 +122,87 @@ pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<S
     Ok(Some(statements.join("; ")))
 }
 
+/// The tables on which a trigger could not be created.
+#[derive(Default)]
+pub(super) struct Unguarded {
+    /// The role lacks the privilege `TRIGGER` on these.
+    pub(super) denied: Vec<String>,
+    /// These were locked or dropped by another session.
+    pub(super) busy: Vec<(String, Failure)>,
+}
+
 impl CatalogWatch {
-    /// Makes these tables reject writes. With `None`, all tables accept them.
-    pub(crate) async fn guard(&mut self, tables: Option<&[&str]>) -> Result<(), Problem> {
+    /// Makes these tables reject writes. With `None`, all tables accept them. Returns warnings
+    /// about those that still accept them. Their rows are right, so replication continues.
+    pub(crate) async fn guard(&mut self, tables: Option<&[&str]>) -> Result<Vec<String>, Problem> {
+        if tables.unwrap_or_default().iter().any(|name| !self.tables.contains_key(*name)) {
+            self.refresh().await.map_err(|failure| self.problem(&failure))?;
+        }
         let oids: Option<Vec<u32>> = tables.map(|names| {
             names.iter().filter_map(|name| Some(self.tables.get(*name)?.layout.oid)).collect()
         });
         let mut sql = self.take_session().await.map_err(|failure| self.problem(&failure))?;
-        let denied = guard(&mut sql, oids).await.map_err(|failure| self.problem(&failure))?;
+        let unguarded = guard(&mut sql, oids).await.map_err(|failure| self.problem(&failure))?;
         self.sql = Some(sql);
-        if denied.is_empty() {
-            return Ok(());
-        }
 
-        let grant =
-            format!("GRANT TRIGGER ON {} TO {};", denied.join(", "), quote(self.target.user()));
-        Err(self
-            .target
-            .label()
-            .problem(Kind::ReplicaPrivilege, "replica.reject_writes needs a trigger on each table")
-            .with_sql(grant))
+        let server = self.target.name();
+        let mut warnings = Vec::new();
+        if !unguarded.denied.is_empty() {
+            let named = &unguarded.denied[..unguarded.denied.len().min(UNGUARDED_TABLES_NAMED)];
+            warnings.push(format!(
+                "other clients can write to replicated tables at {server}, because untorn may not \
+                 create a trigger on them; run there: GRANT TRIGGER ON {} TO {};",
+                named.join(", "),
+                quote(self.target.user())
+            ));
+        }
+        if let Some((table, _)) = unguarded.busy.first() {
+            warnings.push(format!(
+                "other clients can write to table {table} at {server} until untorn gets the lock \
+                 to create a trigger on it"
+            ));
+        }
+        Ok(warnings)
     }
 }
 
-/// Switches the trigger function, and creates the missing triggers. Returns the tables on which the
-/// role may not create one.
-async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Vec<String>, Failure> {
+/// Switches the trigger function, and creates the missing triggers.
+async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Unguarded, Failure> {
     let writes = if tables.is_some() { Writes::Rejected } else { Writes::Accepted };
     if let Some(switch) = switch_sql(sql, writes).await? {
         if !begin_before_promotion(sql).await? {
             // A promoted server must keep accepting writes.
             sql.text("COMMIT").await?;
-            return Ok(Vec::new());
+            return Ok(Unguarded::default());
         }
         sql.text(&format!("{switch}; COMMIT")).await?;
     }
     match tables {
         Some(tables) => create_triggers(sql, &tables).await,
-        None => Ok(Vec::new()),
+        None => Ok(Unguarded::default()),
     }
 }
 
-/// Creates the trigger on each table that lacks it. Returns the tables on which the role may not
-/// create one.
-pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec<String>, Failure> {
-    let mut denied = Vec::new();
-    let tables: Vec<String> =
-        sql.query(UNGUARDED, &[&tables]).await?.iter().map(|row| row.get("name")).collect();
+/// Creates the trigger on each table that lacks it.
+pub(super) async fn create_triggers(sql: &mut Sql, oids: &[u32]) -> Result<Unguarded, Failure> {
+    let mut unguarded = Unguarded::default();
+    let mut tables: Vec<String> = Vec::new();
+    for row in sql.query(UNGUARDED, &[&oids]).await? {
+        let list = if row.try_get("is_allowed")? { &mut tables } else { &mut unguarded.denied };
+        list.push(row.try_get("name")?);
+    }
     if tables.is_empty() {
-        return Ok(denied);
+        return Ok(unguarded);
     }
     sql.adapt_to_citus().await?;
     let schema = if Functions::read(sql).await?.outer_body.is_some() { SCHEMA } else { "untorn" };
 
     for chunk in tables.chunks(GUARDS_PIPELINED) {
+        // The next synchronous commit flushes them all, and a lost one is created again.
         let create = |table| {
             format!(
-                "CREATE OR REPLACE TRIGGER untorn_guard
+                "SET LOCAL synchronous_commit = off;
+             CREATE OR REPLACE TRIGGER untorn_guard
              BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
              EXECUTE FUNCTION {schema}.guard()"
             )
@@ -189,14 +213,16 @@ pub(super) async fn create_triggers(sql: &mut Sql, tables: &[u32]) -> Result<Vec
         // not affect the others, and only one table is locked at a time.
         let results = join_all(statements.iter().map(|statement| sql.shared_text(statement))).await;
         for (table, result) in chunk.iter().zip(results) {
-            match result {
-                Err(failure) if sql_state(&failure) == SqlState::INSUFFICIENT_PRIVILEGE => {
-                    denied.push(table.clone())
-                }
-                Err(failure) => return Err(failure),
-                Ok(_) => {}
+            let Err(failure) = result else { continue };
+            match sql_state(&failure) {
+                SqlState::INSUFFICIENT_PRIVILEGE => unguarded.denied.push(table.clone()),
+                SqlState::LOCK_NOT_AVAILABLE
+                | SqlState::T_R_DEADLOCK_DETECTED
+                | SqlState::UNDEFINED_TABLE
+                | SqlState::INVALID_SCHEMA_NAME => unguarded.busy.push((table.clone(), failure)),
+                _ => return Err(failure),
             }
         }
     }
-    Ok(denied)
+    Ok(unguarded)
 }

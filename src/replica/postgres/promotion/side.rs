@@ -431,12 +431,12 @@ impl Side {
             let find = "SELECT to_regclass(name)::oid AS oid FROM unnest($1::text[]) AS name";
             let rows = self.sql.query(find, &[&names]).await?;
             let oids: Vec<u32> = rows.iter().filter_map(|row| row.get("oid")).collect();
-            // Each trigger has a transaction of its own, and the next step's commit flushes them
-            // all.
-            self.sql.text("SET synchronous_commit = off").await?;
-            let denied = guard::create_triggers(&mut self.sql, &oids).await;
-            self.sql.text("SET synchronous_commit = on").await?;
-            denied
+            let guard::Unguarded { denied, busy } =
+                guard::create_triggers(&mut self.sql, &oids).await?;
+            match busy.into_iter().next() {
+                Some((_, failure)) => Err(failure),
+                None => Ok(denied),
+            }
         };
         let denied = guard.await;
         if let Some(table) = self.check(denied)?.first() {

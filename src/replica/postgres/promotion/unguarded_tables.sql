@@ -1,4 +1,5 @@
--- Returns those of the tables $1, their partitions and their ancestors that lack the trigger.
+-- Returns those of the tables $1, their partitions and their ancestors that lack the trigger, and
+-- whether the role may create it.
 WITH RECURSIVE below (part) AS (
     SELECT pg_catalog.unnest($1::oid[])
     UNION
@@ -6,14 +7,16 @@ WITH RECURSIVE below (part) AS (
     JOIN pg_catalog.pg_inherits ON inhparent = part
     JOIN pg_catalog.pg_class c ON c.oid = inhrelid AND c.relispartition
 )
-SELECT part::regclass::text AS name
+SELECT part::regclass::text AS name,
+    pg_catalog.has_table_privilege(part, 'TRIGGER') IS NOT FALSE AS is_allowed
 FROM (
     TABLE below
     UNION
     SELECT relid::oid
     FROM pg_catalog.unnest($1::oid[]) AS t (oid), pg_catalog.pg_partition_ancestors(t.oid)
 ) AS parts
-WHERE NOT EXISTS (
+-- PostgreSQL 15 has no TRUNCATE triggers on foreign tables.
+WHERE (SELECT relkind FROM pg_catalog.pg_class WHERE oid = part) IN ('r', 'p') AND NOT EXISTS (
     SELECT FROM pg_catalog.pg_trigger
     JOIN pg_catalog.pg_proc p ON p.oid = tgfoid
     JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace

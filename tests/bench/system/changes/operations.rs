@@ -138,6 +138,7 @@ impl Site {
     /// Returns the megabytes of WAL that a rebuild writes.
     async fn rebuild(&mut self) -> io::Result<f64> {
         // Damage one row in a hundred at the replica, for the rebuild to repair.
+        self.replica.run("SET session_replication_role = replica").await?;
         self.replica.run("UPDATE items SET n = -1 WHERE id % 100 = 0").await?;
         let before = wal_megabytes(&self.replica).await?;
         self.admin.recopy(None, None).await.map_err(io::Error::other)?;

@@ -64,7 +64,8 @@ async fn readers_are_canceled_only_on_request_and_writers_never() {
     .await;
     let (idle, _) = open_transaction(site.replica(), "TABLE orders").await;
     let (active, _) = open_transaction(site.replica(), "TABLE orders").await;
-    let (writer, process) = open_transaction(site.replica(), "DELETE FROM orders").await;
+    let write = "SET session_replication_role = replica; DELETE FROM orders";
+    let (writer, process) = open_transaction(site.replica(), write).await;
     let (bystander, _) = open_transaction(site.replica(), "TABLE customers").await;
     let active = tokio::spawn(async move { active.simple_query("SELECT pg_sleep(600)").await });
 

@@ -206,7 +206,7 @@ async fn no_own_column_or_trigger_hides_the_sources_values() {
     // A copy of the whole table replaces the rows that the sources have, and leaves the others.
     site.sources[0].execute("DELETE FROM users").await;
     site.daemon.until_green();
-    site.replica.execute("UPDATE users SET score = 0").await;
+    site.replica.tamper("UPDATE users SET score = 0").await;
     let recopy = site.daemon.admin_command(&["recopy", "--table", "public.users"]);
     assert!(recopy.status.success(), "{recopy:?}");
     site.replica.until_rows("SELECT true FROM users WHERE score = 100").await;

@@ -198,7 +198,7 @@ async fn a_table_is_verified_without_the_sources_that_cannot_have_it() {
     let verify = |table| trial.daemon.config_command(&["verify", "--table", table]);
     assert!(verify("shop.users").status.success(), "{}", output_text(&verify("shop.users")));
     assert!(!verify("bank.users").status.success());
-    replica.execute("DELETE FROM shop.users").await;
+    replica.tamper("DELETE FROM shop.users").await;
     let printed = output_text(&verify("shop.users"));
     assert!(printed.contains("missing"), "{printed}");
 }
@@ -218,7 +218,7 @@ async fn a_table_is_verified_although_its_index_needs_a_search_path() {
     trial.until_verified().await;
 
     // A difference is narrowed down by other queries.
-    replica.execute("UPDATE keyed SET name = 'Bob'").await;
+    replica.tamper("UPDATE keyed SET name = 'Bob'").await;
     let printed = output_text(&trial.daemon.config_command(&["verify"]));
     assert!(printed.contains("changed"), "{printed}");
 }

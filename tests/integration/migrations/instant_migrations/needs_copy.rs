@@ -236,7 +236,7 @@ async fn a_copy_does_not_bring_the_generated_columns_of_a_later_migration() {
     let blocker = site.replica.connect().await;
     blocker.batch_execute("BEGIN; LOCK log").await.unwrap();
     source.execute("INSERT INTO log VALUES (1)").await;
-    site.replica.execute("DELETE FROM t").await;
+    site.replica.tamper("DELETE FROM t").await;
     let copies = site.copies();
     assert!(site.daemon.admin_command(&["recopy", "--table=public.t"]).status.success());
     site.daemon.until("the copy", || (site.copies() > copies).then_some(())).await;

@@ -151,7 +151,7 @@ async fn rows_are_copied_if_keys_are_not_enough() {
     site.until_logged("it is copied from all servers, because it has no key").await;
 
     // The replica lacks rows of the other servers, which their keys cannot restore.
-    site.replica.execute("DELETE FROM small WHERE id % 10 = 1").await;
+    site.replica.tamper("DELETE FROM small WHERE id % 10 = 1").await;
     site.sources[0].execute("DROP TABLE small").await;
     site.until_logged("the table lacks a key that another server has").await;
     site.daemon.until_green();

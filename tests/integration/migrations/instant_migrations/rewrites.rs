@@ -204,7 +204,7 @@ async fn keys_that_become_those_of_another_server_are_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_replica_asks_for_all_servers_if_it_lacks_a_key() {
     let site = start(2, 5, &[]).await;
-    site.replica.execute("DELETE FROM t WHERE id IN (3, 4)").await;
+    site.replica.tamper("DELETE FROM t WHERE id IN (3, 4)").await;
     let migration = "DO $$ BEGIN ALTER TABLE t ALTER id TYPE bigint, ALTER n TYPE numeric; END $$";
     // First the rewritten server is copied, and then both servers are.
     assert_eq!(site.copies_for(0, migration).await, 3);

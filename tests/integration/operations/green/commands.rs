@@ -22,7 +22,7 @@ async fn status_wait_waits_for_a_recopy() {
     site.green("the first copy").await;
 
     // The copy is throttled, so the row would still be missing if the wait returned early.
-    site.at_replica("DELETE FROM hashes WHERE id = 600").await;
+    site.tamper("DELETE FROM hashes WHERE id = 600").await;
     site.run(&["recopy", "--table", "public.hashes"]);
     site.green("the second copy").await;
     site.run(&["verify"]);

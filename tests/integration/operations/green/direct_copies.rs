@@ -97,7 +97,7 @@ async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
     until_true(site.replica(), &format!("SELECT count(*) = 0 {COPY_TABLES}")).await;
 
     // A recopy repairs damaged rows while the changes go on.
-    site.at_replica("UPDATE docs SET body = 'wrong' WHERE id % 4 = 0").await;
+    site.tamper("UPDATE docs SET body = 'wrong' WHERE id % 4 = 0").await;
     site.run(&["recopy", "--table", "public.docs"]);
     while copies_of(&site, "docs") < 4 {
         site.at_sources(&format!("{CHANGES}; SELECT pg_sleep(0.2)")).await;

@@ -52,7 +52,7 @@ async fn a_change_that_misses_its_row_makes_the_table_different() {
         site.replica.until_rows(&format!("SELECT 1 FROM {table} WHERE n = 0")).await;
         until_reported(&site, "row-missing", &tables[..index]).await;
 
-        site.replica.execute(&format!("DELETE FROM {table} WHERE id IN (7, 100)")).await;
+        site.replica.tamper(&format!("DELETE FROM {table} WHERE id IN (7, 100)")).await;
         site.sources[0].execute(change).await;
         until_reported(&site, "row-missing", &tables[..=index]).await;
     }
@@ -84,7 +84,7 @@ async fn readers_are_held_while_a_row_without_a_key_has_other_values() {
     let balances = "SELECT balance FROM keyless UNION ALL SELECT balance FROM keyed ORDER BY 1";
     let transfer =
         "UPDATE keyless SET balance = balance - 1; UPDATE keyed SET balance = balance + 1";
-    site.replica.execute("UPDATE keyless SET note = 'other'").await;
+    site.replica.tamper("UPDATE keyless SET note = 'other'").await;
 
     // The replica does not store that the hold begins earlier, so a new daemon must find that out.
     let delay = site.sources[0].delay_copies().await;

@@ -169,7 +169,7 @@ async fn verify_matches_keys_whose_columns_the_shards_have_in_different_orders()
     site.run(&["status", "--wait"]);
     site.run(&["verify"]);
 
-    site.at_replica("UPDATE visits SET note = 'spoiled' WHERE id = 2").await;
+    site.tamper("UPDATE visits SET note = 'spoiled' WHERE id = 2").await;
     let verified = site.daemon.admin_command(&["verify"]);
     let report = String::from_utf8_lossy(&verified.stdout);
     assert!(!verified.status.success() && report.contains("id 2, day 1"), "{report}");

@@ -301,7 +301,7 @@ on_both_replicas!(a_rebuild_survives_a_kill);
 async fn a_rebuild_survives_a_kill(variant: Variant) {
     let mut bank = Bank::new(variant).await;
     // The rebuild must remove this row, which no source has.
-    bank.site.at_replica("INSERT INTO gate VALUES (404)").await;
+    bank.site.tamper("INSERT INTO gate VALUES (404)").await;
     bank.site.sources[1].execute(BLOCK_COPY).await;
     bank.site.run(&["recopy", "--all"]);
     bank.until_hold().await;

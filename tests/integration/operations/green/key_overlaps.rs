@@ -79,7 +79,7 @@ async fn a_copy_while_both_have_the_key_chooses_no_row() {
     site.until_problem("key-overlap", Some("public.customers")).await;
 
     // Only the copy can bring this row back.
-    site.at_replica("DELETE FROM customers WHERE id = 2").await;
+    site.tamper("DELETE FROM customers WHERE id = 2").await;
     site.run(&["recopy", "--table", "public.customers"]);
     let copies = || site.daemon.log().matches("finished copying a table").count();
     site.daemon.until("the copies", || (copies() >= 4).then_some(())).await;

@@ -44,7 +44,7 @@ async fn one_of_two_slots_is_dropped(variant: Variant) {
     )
     .await;
     site.by_hand(&format!(
-        "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON owners, pets TO writer"
+        "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON owners, pets TO writer"
     ))
     .await;
     for (source, id) in site.sources.iter().zip([1, 11]) {

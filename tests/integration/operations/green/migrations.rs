@@ -116,7 +116,7 @@ async fn a_migration_is_run_at_the_replica_afterwards() {
     ] {
         site.at_source(migration).await;
         site.green(&format!("at the source: {migration}")).await;
-        site.at_replica(migration).await;
+        site.tamper(migration).await;
         site.green(&format!("at the replica: {migration}")).await;
     }
 

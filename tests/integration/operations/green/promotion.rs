@@ -247,21 +247,40 @@ async fn a_migration_or_a_rejected_row_is_a_risk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn applications_can_be_kept_from_writing_until_the_promotion() {
+async fn applications_cannot_write_until_the_promotion() {
     let mut site = site(Variant::Manual).await;
-    site.at_replica("REVOKE TRIGGER ON accounts FROM writer").await;
-    site.setup.replica_keys = "reject_writes = true";
-    site.restart();
-    let problem = site.until_problem("replica-privilege", None).await;
-    site.apply_remedy(&problem).await;
+    let application = site.replica().connect().await;
+    let assert_rejected = async || {
+        for statement in ["DELETE FROM accounts", "TRUNCATE visits"] {
+            let error = application.batch_execute(statement).await.unwrap_err();
+            assert_eq!(error.code().unwrap().code(), "25006", "{error:?}");
+        }
+    };
+    assert_rejected().await;
+
+    // An earlier release has neither created the triggers nor asked for the privilege. The lock is
+    // that of VACUUM.
+    site.daemon.terminate();
+    site.at_replica(
+        "DROP TRIGGER untorn_guard ON accounts; DROP TRIGGER untorn_guard ON visits;
+         REVOKE TRIGGER ON accounts FROM writer",
+    )
+    .await;
+    let vacuum = site.replica().connect().await;
+    vacuum.batch_execute("BEGIN; LOCK visits IN SHARE UPDATE EXCLUSIVE MODE").await.unwrap();
+    site.start();
     site.at_source(OPEN_ACCOUNT).await;
     site.green("untorn still writes").await;
+    let warnings = site.daemon.status().unwrap()["warnings"].take();
+    assert!(warnings.to_string().contains("visits at reports until untorn gets"), "{warnings}");
+    let mut texts = warnings.as_array().unwrap().iter().filter_map(Value::as_str);
+    let (_, grant) = texts.find_map(|text| text.split_once("run there: ")).unwrap();
 
-    let application = site.replica().connect().await;
-    for statement in ["DELETE FROM accounts", "TRUNCATE visits"] {
-        let error = application.batch_execute(statement).await.unwrap_err();
-        assert_eq!(error.code().unwrap().code(), "25006", "{error:?}");
-    }
+    site.at_replica(grant).await;
+    vacuum.batch_execute("COMMIT").await.unwrap();
+    let is_guarded = |status: &Value| !status["warnings"].to_string().contains("can write");
+    site.daemon.until_status("both triggers", is_guarded).await;
+    assert_rejected().await;
 
     promote(&site, "--accept-loss", 0);
     application.batch_execute(OPEN_ACCOUNT).await.unwrap();

@@ -11,7 +11,7 @@ async fn new_site(variant: Variant) -> Site {
     let site = Site::new(Setup { replica_role: "writer", ..Setup::new(variant) }).await;
     site.everywhere("CREATE TABLE entries (id int PRIMARY KEY)").await;
     site.by_hand(&format!(
-        "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE ON entries TO writer"
+        "{WRITER_ROLE}; GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON entries TO writer"
     ))
     .await;
     site.at_source(

@@ -353,7 +353,7 @@ async fn direct_copies_share_keys_and_a_recopy_writes_only_what_differs() {
     // The recopy must repair the damaged row, and leave the `xmin` of unshared rows alone.
     let unwritten = "SELECT DISTINCT xmin::text FROM customers WHERE id >= 100000 ORDER BY 1";
     let before = site.replica().execute(unwritten).await;
-    site.at_replica("UPDATE customers SET n = -1 WHERE id = 1").await;
+    site.tamper("UPDATE customers SET n = -1 WHERE id = 1").await;
     site.run(&["recopy", "--table", "public.customers"]);
     until_true(site.replica(), "SELECT n IS NULL FROM customers WHERE id = 1").await;
     site.assert_versions("customers", "a recopy").await;

@@ -84,6 +84,13 @@ impl Site {
         }
     }
 
+    /// Like [`Self::at_replica`], for a write to replicated tables.
+    pub async fn tamper(&self, sql: &str) {
+        if let Some(replica) = &self.replica {
+            replica.tamper(sql).await;
+        }
+    }
+
     /// Runs SQL at the replica, unless it is embedded.
     pub async fn at_replica(&self, sql: &str) {
         if let Some(replica) = &self.replica {

@@ -47,7 +47,7 @@ async fn a_copy_a_truncation_a_lost_slot_and_a_removal_spare_the_other_server() 
     assert!(versions[0].starts_with("1000|") && versions[1].starts_with("2|"), "{versions:?}");
 
     // Everything up to the next comparison of `VERSIONS` happens to the first server.
-    site.at_replica("DELETE FROM customers WHERE id = 1000").await;
+    site.tamper("DELETE FROM customers WHERE id = 1000").await;
     site.run(&["recopy", "--server", "shard-a"]);
     site.green("a copy").await;
     site.at_source("DELETE FROM visits; INSERT INTO visits VALUES ('/')").await;
@@ -108,7 +108,7 @@ async fn contested_keys(at_replica: &str) {
         match round {
             1 => site.start(),
             2 => {
-                site.at_replica("DELETE FROM customers WHERE id = 2000").await;
+                site.tamper("DELETE FROM customers WHERE id = 2000").await;
                 site.run(&["recopy", "--server", "shard-b"]);
             }
             3 => site.at_source("TRUNCATE customers").await,

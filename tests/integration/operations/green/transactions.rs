@@ -75,7 +75,7 @@ async fn a_removed_server_had_a_part(variant: Variant) {
         until_true(replica, "SELECT array_agg(id ORDER BY id) = '{1,2,3,11,12}' FROM accounts")
             .await;
         // A PostgreSQL replica keeps the rows of a removed server.
-        replica.execute("DELETE FROM accounts WHERE id > 10").await;
+        replica.tamper("DELETE FROM accounts WHERE id > 10").await;
     }
     match variant {
         Variant::Embedded => stays_until_dismissed(&mut site, "pay-7").await,

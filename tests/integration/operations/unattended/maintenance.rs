@@ -59,7 +59,7 @@ async fn assert_half_committed_row_is_no_difference(site: &Site) {
 
     // Without a prepared transaction, the same difference is real.
     site.sources[1].execute("COMMIT PREPARED 'bonus'").await;
-    site.replica.execute("UPDATE accounts SET sum = 6 WHERE id = 1").await;
+    site.replica.tamper("UPDATE accounts SET sum = 6 WHERE id = 1").await;
     let found = differences();
     assert!(found.len() == 1 && found[0]["kind"] == "changed", "{found:?}");
 }
@@ -79,7 +79,7 @@ async fn the_replica_stays_current_while_recopy_reads_a_valid_table() {
     site.stop();
     site.daemon.add_keys("source", "copy_rate = '4KiB'");
     site.launch();
-    site.replica.execute("UPDATE t SET body = 'damaged' WHERE id = 2000").await;
+    site.replica.tamper("UPDATE t SET body = 'damaged' WHERE id = 2000").await;
     site.run("recopy --table public.t");
     let reading = "SELECT 1 FROM pg_stat_activity WHERE query ~ '^COPY'";
     site.sources[0].until_rows(reading).await;

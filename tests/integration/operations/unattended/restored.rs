@@ -20,15 +20,19 @@ async fn only_the_replica_itself_rejects_writes() {
     let schema = "CREATE TABLE t (id int PRIMARY KEY); GRANT ALL ON t TO PUBLIC";
     let mut site = Site::start(1, schema).await;
     site.stop();
+    let sections = site.daemon.sections();
+    site.daemon.add_keys("replica", "reject_writes = false");
+    site.launch();
+    site.stop();
     let older = site.replica.connect().await;
     execute(&older, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
-    site.daemon.add_keys("replica", "reject_writes = true");
+    site.daemon.reconfigure(&sections);
     site.launch();
     site.stop();
 
     let replica = site.replica.connect().await;
     assert_rejected(&replica).await;
-    // This snapshot does not show the functions yet.
+    // This snapshot shows the functions as they were while writes were accepted.
     assert_rejected(&older).await;
 
     let servers = RestoreServers::start([site.replica.programs().to_owned()].into()).await;

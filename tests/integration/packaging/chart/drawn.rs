@@ -153,7 +153,7 @@ impl Run {
             }
             // A rebuild forgets an excluded table, whose old rows then look like somebody else's.
             if has("table-not-empty") {
-                let truncate = self.site.replica.execute("TRUNCATE cards");
+                let truncate = self.site.replica.tamper("TRUNCATE cards");
                 tokio::task::block_in_place(|| Handle::current().block_on(truncate));
                 release.exec(&["retry"]);
             }

@@ -42,7 +42,7 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
     let cascade = "ALTER TABLE accounts ADD FOREIGN KEY (kind) REFERENCES kinds ON DELETE CASCADE";
     let privileges = [
         "CREATE SCHEMA untorn AUTHORIZATION untorn",
-        "GRANT SELECT, INSERT, UPDATE, DELETE ON kinds, accounts, events TO untorn",
+        "GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON kinds, accounts, events TO untorn",
     ];
     for sql in TABLES.iter().chain(&[distribute, cascade]).chain(&privileges) {
         cluster.nodes[0].execute(sql).await;

@@ -308,7 +308,7 @@ async fn rows_move_when_the_column_is_replaced_or_lost() {
     cluster.assert_equal("the copy").await;
 
     // `verify` notices if one server lacks a row of such a table.
-    cluster.replicas[1].execute("DELETE FROM notes WHERE id = 1").await;
+    cluster.replicas[1].tamper("DELETE FROM notes WHERE id = 1").await;
     let verified = cluster.daemon.config_command(&["verify"]);
     assert!(
         !verified.status.success()

@@ -139,9 +139,13 @@ async fn copies_replace_the_rows_while_tablets_split() {
         let mut site = Site::start(flaws, "a", "").await;
         site.world.store("slow_copies 0.3");
 
+        site.replica.until_rows("SELECT FROM pg_trigger WHERE tgname = 'untorn_guard'").await;
+        let write = site.replica.connect().await.batch_execute("DELETE FROM accounts").await;
+        assert_eq!(write.unwrap_err().code().unwrap().code(), "25006");
+
         // Plant a row that the source lacks. `verify` finds it, and a copy between splits removes
         // it.
-        site.replica.execute("INSERT INTO accounts VALUES (100, 0, 0)").await;
+        site.replica.tamper("INSERT INTO accounts VALUES (100, 0, 0)").await;
         let verified = site.world.daemon.admin_command(&["verify"]);
         assert_eq!(verified.status.code(), Some(1), "{}", output_text(&verified));
         assert!(output_text(&verified).contains("100"), "{}", output_text(&verified));
@@ -177,7 +181,7 @@ async fn a_tablets_last_writes_are_kept_if_its_successor_copies_their_rows() {
     for split in ["split b,c m", "split a a1,a2", "split a1,m n1,n2"] {
         site.world.store("pause");
         site.world.store("slow_copies 1");
-        site.replica.execute("INSERT INTO accounts VALUES (100, 0, 0)").await;
+        site.replica.tamper("INSERT INTO accounts VALUES (100, 0, 0)").await;
         site.world.untorn("recopy --table public.accounts");
 
         // About half of these writes leave a column unchanged.

@@ -111,7 +111,9 @@ impl Draw {
             Replica::PostgresCreating | Replica::Following(_) => {
                 format!("{sql}; ALTER TABLE {table} OWNER TO untorn_writer")
             }
-            _ => format!("{sql}; GRANT SELECT, INSERT, UPDATE, DELETE ON {table} TO untorn_writer"),
+            _ => format!(
+                "{sql}; GRANT SELECT, INSERT, UPDATE, DELETE, TRIGGER ON {table} TO untorn_writer"
+            ),
         })
     }
 

@@ -89,9 +89,10 @@ sections! {
         /// Table size from which [copies](postgresql-replica.md#copying-tables) are not staged
         #[key(requires = POSTGRES_REPLICA)]
         pub direct_copy_from: Size = Size(DIRECT_COPY_FROM_BYTES),
-        /// Whether a trigger rejects other clients' writes until promotion
-        #[key(requires = POSTGRES_REPLICA, requires = POSTGRES_SOURCE)]
-        pub reject_writes: bool,
+        /// Whether a trigger [rejects other clients' writes](postgresql-replica.md#tables) until
+        /// promotion
+        #[key(requires = POSTGRES_REPLICA)]
+        pub reject_writes: bool = true,
         /// With `follow_schema`: whether a view that does not fit a migration raises an error,
         /// instead of stopping the rows that need the migration
         #[key(requires = POSTGRES_REPLICA)]

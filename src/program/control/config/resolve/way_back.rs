@@ -16,7 +16,7 @@ impl Resolver<'_> {
     pub(super) fn way_back(&mut self, config: &mut DaemonConfig) {
         let Some(section) = &self.file.way_back else { return };
         let (SourceConfig::Postgres(source), ReplicaConfig::Postgres(replica)) =
-            (&config.source, &mut config.replica)
+            (&config.source, &config.replica)
         else {
             self.report.error("way_back", "requires PostgreSQL on both sides", REMEDY);
             return;
@@ -24,20 +24,21 @@ impl Resolver<'_> {
 
         let has_password_files = source.tablets.iter().all(|server| server.password_file.is_some())
             && replica.servers.iter().all(|server| server.password_file.is_some());
-        let allows_writes = self.settings.has("replica.reject_writes") && !replica.reject_writes;
         for (is_met, requirement) in [
             (replica.follow_schema, "replica.follow_schema"),
             (config.staging.is_some(), "replica.staging = \"log\""),
             (has_password_files, "a password_file for each server"),
             (!replica.schemas.is_for_citus, "a replica without Citus"),
             (!replica.source_column, "replica.source_column = false"),
-            (!allows_writes, "replica.reject_writes, because only one side may accept writes"),
+            (
+                replica.reject_writes,
+                "replica.reject_writes, because only one side may accept writes",
+            ),
         ] {
             if !is_met {
                 self.report.error("way_back", format!("requires {requirement}"), REMEDY);
             }
         }
-        replica.reject_writes = true;
 
         let has_distribution = self.file.has_distributed_sources();
         let mut distribution = replica.distribution.clone().filter(|_| has_distribution);

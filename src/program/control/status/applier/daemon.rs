@@ -201,7 +201,9 @@ impl ApplierView {
         };
         warnings.extend(self.inspector.ignored_markers());
         warnings.extend(self.inspector.sequence_warning());
-        warnings.extend(self.inspector.table_checks().schema_warning);
+        let checks = self.inspector.table_checks();
+        warnings.extend(checks.schema_warning);
+        warnings.extend(checks.guard_warnings);
         warnings.extend(snapshot.removal_warnings.iter().cloned());
         warnings
     }
