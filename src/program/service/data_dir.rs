@@ -143,6 +143,15 @@ pub(crate) fn open_token(path: &Path) -> Result<Token, ServiceError> {
     token.map_err(|error| failed(path, "create the token in", &error))
 }
 
+/// Whether a data directory is missing, or has only a token. A process creates that already when it
+/// reports why it cannot start.
+pub fn is_unused(path: &Path) -> io::Result<bool> {
+    if !path.try_exists()? {
+        return Ok(true);
+    }
+    Ok(Token::file_in(path).exists() && fs::read_dir(path)?.count() == 1)
+}
+
 fn allocate_reserve(path: &Path) -> io::Result<()> {
     let mut reserve = fs::File::create(path)?;
 
@@ -354,6 +363,17 @@ mod tests {
             data_dir.finish_recovery();
             assert_eq!((mode(dir.path()), mode(&tablets)), (after, 0o700));
         }
+    }
+
+    #[test]
+    fn a_token_alone_does_not_show_that_a_daemon_has_run() {
+        let home = tempfile::tempdir().unwrap();
+        let dir = home.path().join("data");
+        assert!(is_unused(&dir).unwrap());
+        open_token(&dir).ok().unwrap();
+        assert!(is_unused(&dir).unwrap());
+        fs::create_dir(dir.join("log")).unwrap();
+        assert!(!is_unused(&dir).unwrap());
     }
 
     #[test]

@@ -13,7 +13,7 @@ use untorn_api::access::audit;
 use untorn_control::config::{self, Configuration};
 use untorn_control::slots::{self, ListedSlot, Outcome, SlotList};
 use untorn_service::components::settings;
-use untorn_service::data_dir::DataDirOwner;
+use untorn_service::data_dir::{DataDirOwner, is_unused};
 use untorn_service::direction;
 
 pub struct RetireOptions<'a> {
@@ -41,12 +41,12 @@ pub fn retire<'a>(
             SlotList::restore(&data_dir, slots).map_err(SetupError::other)?;
         }
 
-        // A daemon that never started, perhaps for lack of a password file, has created no slots. So a
-        // missing data directory is checked for before an invalid configuration is reported. If rows
+        // A daemon that never started, perhaps for lack of a password file, has created no slots. So an
+        // unused data directory is checked for before an invalid configuration is reported. If rows
         // are staged in the log, the directory is only scratch space, and its absence proves nothing.
         let config = Configuration::load(file, &vars).and_then(Configuration::daemon);
         let is_scratch = config.as_ref().is_ok_and(|config| config.staging.is_some());
-        if !is_scratch && !data_dir.try_exists().map_err(SetupError::other)? {
+        if !is_scratch && is_unused(&data_dir).map_err(SetupError::other)? {
             let data_dir = data_dir.display();
             return Ok(writeln!(out, "nothing to drop: untorn never ran in {data_dir}")?);
         }
