@@ -5,13 +5,15 @@
 
 use crate::process::{Process, children, run, signal, without_user_settings};
 use crate::slow_disk::SlowDisk;
-use std::io;
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 use tokio_postgres::NoTls;
+use tokio_postgres::error::SqlState;
 
 /// How long a server may take to start. Only a broken server takes this long.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -57,9 +59,7 @@ impl Server {
         let deadline = Instant::now() + START_TIMEOUT;
         while server.0.try_wait()?.is_none() && Instant::now() < deadline {
             // Until this server has bound the port, a response on it comes from another server.
-            if has_bound(&data, server.pid())
-                && tokio_postgres::connect(&url(port, "postgres"), NoTls).await.is_ok()
-            {
+            if has_bound(&data, server.pid()) && accepts_logins(port).await {
                 return Ok(server);
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -104,6 +104,15 @@ impl Drop for Server {
     }
 }
 
+/// Whether a server has finished starting. Only then does it check a password.
+async fn accepts_logins(port: u16) -> bool {
+    match tokio_postgres::connect(&format!("{}&password=none", url(port, "postgres")), NoTls).await
+    {
+        Ok(_) => true,
+        Err(error) => error.code() == Some(&SqlState::INVALID_PASSWORD),
+    }
+}
+
 /// Whether this postmaster listens on TCP: it then writes the address as the sixth line of its lock
 /// file.
 fn has_bound(data: &Path, postmaster: u32) -> bool {
@@ -112,7 +121,7 @@ fn has_bound(data: &Path, postmaster: u32) -> bool {
     line(0) == postmaster.to_string() && !line(5).is_empty()
 }
 
-/// Returns a database's URL for the superuser, who needs no password.
+/// Returns a database's URL for the superuser, without a password.
 #[must_use]
 pub fn url(port: u16, database: &str) -> String {
     format!("postgres://postgres@127.0.0.1:{port}/{database}?sslmode=disable")
@@ -126,9 +135,23 @@ pub fn log(dir: &Path) -> String {
 
 /// Creates a cluster in `data`, whose parent must belong to the server's user.
 pub fn initdb(pg_bin: &Path, data: &Path) -> io::Result<()> {
+    run(initdb_command(pg_bin, data)?.args(["-A", "trust"])).map(drop)
+}
+
+/// Like [`initdb`], for a cluster whose roles need their passwords.
+pub fn initdb_with_password(pg_bin: &Path, data: &Path, password: &str) -> io::Result<()> {
+    let file = data.with_file_name("password");
+    let mut written =
+        std::fs::File::options().write(true).create_new(true).mode(0o600).open(&file)?;
+    written.write_all(password.as_bytes())?;
+    chown_to_server(&file)?;
+    run(initdb_command(pg_bin, data)?.args(["-A", "scram-sha-256", "--pwfile"]).arg(file)).map(drop)
+}
+
+fn initdb_command(pg_bin: &Path, data: &Path) -> io::Result<Command> {
     let mut initdb = as_server_user(Command::new(pg_bin.join("initdb")))?;
-    initdb.args(["-U", "postgres", "-A", "trust", "-N", "-E", "UTF8", "--locale=C", "-D"]);
-    run(initdb.arg(data)).map(drop)
+    initdb.args(["-U", "postgres", "-N", "-E", "UTF8", "--locale=C", "-D"]).arg(data);
+    Ok(initdb)
 }
 
 /// Copies the cluster of the server at `port` into `data`, with these options of `pg_basebackup`.

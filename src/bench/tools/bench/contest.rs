@@ -55,8 +55,13 @@ pub(crate) struct Contest {
 
 impl Contest {
     /// Starts this many sources with their accounts, and the replica's server.
-    pub(crate) async fn start(pg_bin: &Path, sources: u16, dir: &Path) -> io::Result<Self> {
-        let sources = start_sources(pg_bin, sources, dir).await?;
+    pub(crate) async fn start(
+        pg_bin: &Path,
+        sources: u16,
+        dir: &Path,
+        password: Option<&str>,
+    ) -> io::Result<Self> {
+        let sources = start_sources(pg_bin, sources, dir, password).await?;
         let workers = [
             "max_logical_replication_workers=30",
             "max_worker_processes=40",
@@ -65,7 +70,9 @@ impl Contest {
             "wal_retrieve_retry_interval=200ms",
         ];
         let settings = [&PUBLISHER_SETTINGS[..], &workers[..]].concat();
-        let replica = BenchServer::start(pg_bin, &dir.join("replica"), &settings).await?;
+        let replica =
+            BenchServer::start_with_password(pg_bin, &dir.join("replica"), &settings, password)
+                .await?;
         Ok(Self { sources, replica, timeout: TIMEOUT })
     }
 

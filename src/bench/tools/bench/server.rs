@@ -21,6 +21,8 @@ pub struct BenchServer {
     pub port: u16,
     pub(super) pg_bin: PathBuf,
     pub(super) process: Server,
+    /// The superuser's password, unless the server trusts every client.
+    pub(super) password: Option<String>,
 }
 
 /// Creates a server's directory, and returns the path for its data.
@@ -37,6 +39,19 @@ impl BenchServer {
     /// Fails if a PostgreSQL program is missing or fails.
     pub async fn start(pg_bin: &Path, dir: &Path, settings: &[&str]) -> io::Result<Self> {
         Self::start_on(free_port()?, pg_bin, dir, settings).await
+    }
+
+    /// Like [`Self::start`]. With a password, the server is closed to the machine's other users.
+    pub(super) async fn start_with_password(
+        pg_bin: &Path,
+        dir: &Path,
+        settings: &[&str],
+        password: Option<&str>,
+    ) -> io::Result<Self> {
+        let Some(password) = password else { return Self::start(pg_bin, dir, settings).await };
+        server::initdb_with_password(pg_bin, &prepare(dir)?, password)?;
+        let server = Self::launch(free_port()?, pg_bin, dir, settings).await?;
+        Ok(Self { password: Some(password.to_owned()), ..server })
     }
 
     /// Like [`Self::start`], on this port.
@@ -74,7 +89,7 @@ impl BenchServer {
         settings: &[&str],
     ) -> io::Result<Self> {
         let process = Server::start(pg_bin, dir, port, settings).await?;
-        Ok(Self { port, pg_bin: pg_bin.to_owned(), process })
+        Ok(Self { port, pg_bin: pg_bin.to_owned(), process, password: None })
     }
 
     #[must_use]
@@ -82,7 +97,7 @@ impl BenchServer {
         self.process.pid()
     }
 
-    /// The URL of a database.
+    /// The URL of a database, without the password.
     #[must_use]
     pub fn url(&self, database: &str) -> String {
         server::url(self.port, database)
@@ -91,13 +106,18 @@ impl BenchServer {
     /// The libpq keyword/value connection string of a database, for a subscription.
     #[must_use]
     pub fn conninfo(&self, database: &str) -> String {
-        format!("host=127.0.0.1 port={} user=postgres dbname={database}", self.port)
+        let conninfo = format!("host=127.0.0.1 port={} user=postgres dbname={database}", self.port);
+        match &self.password {
+            Some(password) => format!("{conninfo} password={password}"),
+            None => conninfo,
+        }
     }
 
     /// Opens a session.
     pub async fn connect(&self, database: &str) -> io::Result<BenchSession> {
-        let (client, connection) =
-            tokio_postgres::connect(&self.url(database), NoTls).await.map_err(io::Error::other)?;
+        let (client, connection) = tokio_postgres::connect(&self.conninfo(database), NoTls)
+            .await
+            .map_err(io::Error::other)?;
         let connection = tokio::spawn(async move { connection.await.ok() });
         Ok(BenchSession { client, connection })
     }

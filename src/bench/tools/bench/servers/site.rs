@@ -95,7 +95,7 @@ pub(super) fn first_key(source: u64) -> u64 {
 impl<'a> Site<'a> {
     pub async fn start(layout: Layout<'_>, workload: Workload, dir: &'a Path) -> io::Result<Self> {
         let Layout { pg_bin, servers, rows, distance } = layout;
-        let sources = start_sources(pg_bin, servers, dir).await?;
+        let sources = start_sources(pg_bin, servers, dir, None).await?;
         let sessions =
             try_join_all(sources.iter().map(|source| source.connect("postgres"))).await?;
         let rows = (u64::from(rows) / u64::from(servers)).max(1);
@@ -141,12 +141,12 @@ impl<'a> Site<'a> {
         disk: &SlowDisk,
         competitors: &mut [Competitor],
     ) -> io::Result<Self> {
-        let BenchServer { port, pg_bin, process } = self.replica;
+        let BenchServer { port, pg_bin, process, password } = self.replica;
         process.stop()?;
         let settings = [&self.replica_settings[..], &[setting]].concat();
         let dir = self.dir.join("replica");
         let process = Server::start_on(Some(disk), &pg_bin, &dir, port, &settings).await?;
-        let replica = BenchServer { port, pg_bin, process };
+        let replica = BenchServer { port, pg_bin, process, password };
         for competitor in competitors {
             competitor.session = replica.connect(&competitor.database).await?;
         }

@@ -16,9 +16,16 @@ pub(super) struct Installation<'a> {
 }
 
 impl<'a> Installation<'a> {
-    pub(super) fn init(contest: &Contest, pg_bin: &Path, dir: &'a Path) -> io::Result<Self> {
+    pub(super) fn init(
+        contest: &Contest,
+        password: &str,
+        pg_bin: &Path,
+        dir: &'a Path,
+    ) -> io::Result<Self> {
+        let mut program = program()?;
+        program.env("PGPASSWORD", password);
         let init = Init {
-            program: program()?,
+            program,
             pg_bin,
             sources: contest.sources.iter().map(|shard| shard.url("postgres")).collect(),
             replica: Some(contest.replica.url(UNTORN)),
