@@ -121,9 +121,9 @@ echo "   $untorn top --admin $UNTORN_ADMIN"
 end=$((SECONDS + seconds)) transfers=0 reads=0
 while [ $SECONDS -lt $end ]; do
     amount=$((RANDOM % 21 - 10))
-    sql a "BEGIN; UPDATE accounts SET balance = balance - $amount WHERE id = 1; PREPARE TRANSACTION 'transfer'"
-    sql b "BEGIN; UPDATE accounts SET balance = balance + $amount WHERE id = 2; PREPARE TRANSACTION 'transfer'"
-    sql a "COMMIT PREPARED 'transfer'" && sql b "COMMIT PREPARED 'transfer'"
+    sql a "BEGIN; UPDATE accounts SET balance = balance - $amount WHERE id = 1; PREPARE TRANSACTION 'transfer-$transfers'"
+    sql b "BEGIN; UPDATE accounts SET balance = balance + $amount WHERE id = 2; PREPARE TRANSACTION 'transfer-$transfers'"
+    sql a "COMMIT PREPARED 'transfer-$transfers'" && sql b "COMMIT PREPARED 'transfer-$transfers'"
     transfers=$((transfers + 1)) reads=$((reads + 1))
     read -r first second sum < <(psql -XAtq -F' ' -h "$dir/replica" -U postgres \
         -c "SELECT min(balance) FILTER (WHERE id = 1), min(balance) FILTER (WHERE id = 2), sum(balance) FROM accounts")

@@ -146,6 +146,15 @@ groups:
           description: >-
             `untorn status` shows the transaction, and the command that fixes or accepts it.
 
+      - alert: UntornTransactionUndecided
+        expr: untorn_problems{kind="transaction-undecided"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: A committed transaction waits for a possible other part, and holds back readers
+          description: >-
+            `untorn status` shows the transaction, and the command or setting that ends the wait.
+
       - alert: UntornLagGrowing
         expr: untorn_stream_lag_seconds > 2 * 60 and deriv(untorn_stream_lag_seconds[10m]) > 0.1
         for: 5m
@@ -260,8 +269,8 @@ groups:
         annotations:
           summary: Only part of a marked transaction is visible
           description: >-
-            One of its parts was not committed within parts_within. The daemon's log identifies the
-            transaction and the part.
+            One of its parts was abandoned. The daemon's log identifies the transaction and the
+            part.
 
       - alert: UntornMemoryBudgetExhausted
         # Half of the budget is reserved in equal shares per stream. The shared half runs out first,

@@ -192,12 +192,6 @@ impl Inspector {
         flushed.await.map_err(|_| LeaderError::Unavailable("it has exited".into()))
     }
 
-    /// Returns a warning if markers were received that had no effect.
-    #[must_use]
-    pub fn ignored_markers(&self) -> Option<String> {
-        self.local_leader.as_ref()?.pullers.borrow().ignored_markers.clone()
-    }
-
     /// Returns the results of the last table check.
     #[must_use]
     pub fn table_checks(&self) -> TableChecks {

@@ -225,7 +225,7 @@ impl Inspector {
                 context.wake_copier();
             }
         }
-        let read = self.take_last_round(read, limit).await?;
+        let read = self.take_last_round(read, action, limit).await?;
 
         // A replica that is already promoted applies nothing more.
         if !is_update {
@@ -287,9 +287,10 @@ impl Inspector {
     async fn take_last_round(
         &self,
         streams: Vec<Arc<StreamContext>>,
+        action: PromoteAction,
         limit: Duration,
     ) -> Result<Vec<String>, Problem> {
-        let committed = self
+        let mut committed = self
             .query(|coordinator, _| coordinator.undiscovered())
             .await
             .map_err(leader_problem)?;
@@ -299,7 +300,12 @@ impl Inspector {
         let passed = names.clone();
         self.leader_view()?
             .leader
-            .update(move |coordinator, now| coordinator.handle_last_round(now, committed, &passed))
+            .update(move |coordinator, now| {
+                if action == PromoteAction::Check {
+                    coordinator.retain_certain(&mut committed);
+                }
+                coordinator.handle_last_round(now, committed, &passed)
+            })
             .await
             .map_err(leader_problem)?;
         Ok(names)

@@ -108,8 +108,6 @@ pub struct PullerStates {
     pub published: BTreeMap<SourceTabletId, HybridTime>,
     /// The server's flush position in each stream's last report of its publication.
     pub flushed: BTreeMap<SourceTabletId, OpId>,
-    /// Why the markers that the streams carry have no effect.
-    pub ignored_markers: Option<String>,
 }
 
 impl PullerStates {

@@ -178,8 +178,8 @@ impl Inspector {
         Ok(tables)
     }
 
-    /// Accepts the partially visible transactions, if `transaction` is the latest of them. Returns
-    /// whether it is.
+    /// Accepts that a transaction is or becomes visible without one of its parts. Returns whether
+    /// there is such a transaction of this name.
     async fn accept_partial(&self, transaction: &str) -> Result<bool, SkipError> {
         let name = transaction.to_owned();
         self.update(move |coordinator, now| coordinator.handle_accept_partial(now, &name)).await

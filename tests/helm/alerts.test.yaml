@@ -352,6 +352,22 @@ tests:
               description: >-
                 `untorn status` shows the transaction, and the command that fixes or accepts it.
 
+  - name: a transaction waits for a possible other part
+    interval: 1m
+    input_series:
+      - series: untorn_problems{kind="transaction-undecided"}
+        values: 0 1 0 1x10
+    alert_rule_test:
+      - { eval_time: 4m, alertname: UntornTransactionUndecided, exp_alerts: [] }
+      - eval_time: 6m
+        alertname: UntornTransactionUndecided
+        exp_alerts:
+          - exp_labels: { severity: critical, kind: transaction-undecided }
+            exp_annotations:
+              summary: A committed transaction waits for a possible other part, and holds back readers
+              description: >-
+                `untorn status` shows the transaction, and the command or setting that ends the wait.
+
   - name: a daemon on the shared log sees no leader
     interval: 1m
     input_series:
@@ -401,8 +417,8 @@ tests:
             exp_annotations:
               summary: Only part of a marked transaction is visible
               description: >-
-                One of its parts was not committed within parts_within. The daemon's log identifies
-                the transaction and the part.
+                One of its parts was abandoned. The daemon's log identifies the transaction and the
+                part.
 
   - name: a source fails while a copy of another waits
     interval: 1m

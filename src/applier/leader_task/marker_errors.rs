@@ -37,9 +37,7 @@ impl MarkerErrorLog {
             .or_insert_with(|| Window { started_at: Instant::now(), count: 0 });
         window.count += 1;
 
-        // All ignored markers produce the same message.
-        let limit = if error == MarkerError::Ignored { 1 } else { MARKER_ERRORS_LOGGED };
-        if window.count <= limit {
+        if window.count <= MARKER_ERRORS_LOGGED {
             tracing::warn!(cause = %error, "{message}");
         }
     }

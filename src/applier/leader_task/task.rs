@@ -36,7 +36,7 @@ use untorn_api::leader::{CopyFinished, CreatedSlot, PullerId, StreamState};
 use untorn_api::metrics::{CAUSE, STATUS, STREAM, TRANSACTIONS_FINISHED, WAITED};
 use untorn_api::txn_log::Snapshot;
 use untorn_core::coordinator::{
-    CommitOrder, Coordinator, Decided, MarkerError, Output, Promise, PullerTables, Refused, Work,
+    CommitOrder, Coordinator, Decided, Output, Promise, PullerTables, Refused, Work,
 };
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{
@@ -222,13 +222,10 @@ impl LeaderTask {
         self.send_to_log(LogCommand::Append { position, entry: Bytes::from(bytes) }).await
     }
 
-    /// Logs new marker errors, and keeps the first one about ignored markers for the status.
+    /// Logs new marker errors.
     fn log_marker_errors(&mut self) {
         while let Some((kind, message)) = self.coordinator.poll_marker_error() {
             self.marker_errors.record(kind, &message);
-            if kind == MarkerError::Ignored && self.pullers.borrow().ignored_markers.is_none() {
-                self.pullers.send_modify(|pullers| pullers.ignored_markers = Some(message));
-            }
         }
     }
 

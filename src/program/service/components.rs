@@ -34,7 +34,7 @@ use untorn_replica::servers::Servers;
 use untorn_replica::{self as replica, PostgresReplica};
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
 use untorn_source::postgres::{
-    CatalogSession, GidPattern, GidWatch, PostgresSource, ReplicaStandby, SourceOptions,
+    CatalogSession, GidPattern, PostgresSource, ReplicaStandby, SourceOptions,
 };
 use untorn_store::embedded::{self, Storage};
 use untorn_store::engine::TabletOptions;
@@ -197,7 +197,6 @@ pub fn settings(config: &DaemonConfig) -> Settings {
         ReplicaConfig::Postgres(replica) => Some(replica),
         _ => None,
     };
-    let clock_skew = postgres_source.map_or(Duration::ZERO, |source| source.clock_skew);
     let transactions_in_budget =
         usize::try_from(config.memory_budget / TRANSACTION_BUDGET_BYTES).unwrap_or(usize::MAX);
 
@@ -208,7 +207,7 @@ pub fn settings(config: &DaemonConfig) -> Settings {
 
     Settings {
         commit_order: config.commit_order(),
-        clock_skew_micros: u64::try_from(clock_skew.as_micros()).unwrap_or(u64::MAX),
+        gids: postgres_source.map(|source| source.gids).unwrap_or_default(),
         parts_within: config.parts_within,
         discovery_interval: postgres_source.and_then(|source| source.discovery_interval),
         batch_interval: postgres_replica
@@ -457,9 +456,6 @@ pub fn postgres_sources(
         None => GidPattern::default(),
     };
 
-    // All servers share one record of the gids that they have recently prepared.
-    let gid_watch = GidWatch::default();
-
     let mut sources = Vec::new();
     for tablet in &source.tablets {
         let options = SourceOptions {
@@ -470,7 +466,6 @@ pub fn postgres_sources(
             slot: tablet.slot.clone(),
             tables: Arc::clone(&tablet.tables),
             gids: gids.clone(),
-            gid_watch: gid_watch.clone(),
             slot_lock_timeout: SLOT_LOCK_TIMEOUT,
         };
         let source = PostgresSource::new(options).map_err(ServiceError::other)?;

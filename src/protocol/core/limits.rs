@@ -19,7 +19,7 @@ pub const ENTRY_BYTES: usize = 1 << 20;
 pub const STREAMS_MAX: usize = 1024;
 /// How long connecting to a server may take, TLS and login included.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Default of `replica.parts_within`: how long a part of a marked transaction may take to arrive.
+/// Default of `replica.parts_within`: when a part of a marked transaction is overdue.
 pub const PARTS_WITHIN: Duration = Duration::from_secs(10);
 /// How many IDs of complete marked transactions are remembered, and likewise of abandoned ones.
 /// Each takes 9 bytes in a snapshot.
@@ -82,9 +82,15 @@ pub const ENTRY_WRITES: u64 = SPAN_WRITES as u64 * 3 / 4;
 /// How many safe points are remembered, so that the time of a lagging replica's rows can be looked
 /// up.
 pub const SAFE_POINTS_KEPT: usize = 16_384;
-/// The safety margin that is added to `source.clock_skew` when a stream's progress is judged only
-/// by comparing the commit times of different servers.
-pub const CLOCKS_ALONE_MARGIN_MICROS: u64 = 2_000_000;
+/// With more undecided transactions than this, cuts are searched for only periodically.
+pub const CUT_SEARCHED_AT_ONCE: usize = 256;
+/// The average number of undecided transactions that one tick searches for cuts.
+pub const CUT_SEARCHED_PER_TICK: usize = 1 << 13;
+/// The sizes of the cuts that are searched for, one after the other, in transactions.
+pub const CUT_SEARCH_SIZES: [usize; 3] = [64, 4_096, usize::MAX];
+/// How long a transaction waits for its other parts before that is a problem. A healthy application
+/// commits them within milliseconds.
+pub const STALL_REPORTED_AFTER: Duration = Duration::from_secs(10);
 /// Maximum waiting transactions in one response, oldest first: more than fit on a screen. The
 /// transactions blocked by each one are counted, so above `COUNTED_TRANSACTIONS` only the oldest
 /// is listed.

@@ -63,8 +63,16 @@ pub enum Bug {
     SourceClocksTrusted,
     /// Under `atomic`, two writes of one key can be decided in reverse order.
     WritersReordered,
-    /// A PREPARE joins the newest transaction with its gid, even one that has ended.
-    GidJoinsAnyUse,
+    /// A gid that may not be unique is decided by its first commit.
+    OutcomeNotAwaited,
+    /// The uses of a gid are taken to be in the right records.
+    UsesDecidedApart,
+    /// A gid that no other server has is taken for a whole transaction.
+    UnmatchedDecidedApart,
+    /// A part of a marked transaction does not wait for the others to arrive.
+    PartsNotAwaited,
+    /// Readers are not held while transactions are decided without proof.
+    ForcedWithoutHold,
     /// A branch that was rolled back stays in its transaction.
     RolledBackBranchStays,
     /// A report from a replaced puller is accepted, whatever position it follows.
@@ -253,7 +261,11 @@ impl Bug {
         Self::ReadersBeforeFirstCut,
         Self::SourceClocksTrusted,
         Self::WritersReordered,
-        Self::GidJoinsAnyUse,
+        Self::OutcomeNotAwaited,
+        Self::UsesDecidedApart,
+        Self::UnmatchedDecidedApart,
+        Self::PartsNotAwaited,
+        Self::ForcedWithoutHold,
         Self::RolledBackBranchStays,
         Self::StalePullerReports,
         Self::EvictedWhenOneApplied,

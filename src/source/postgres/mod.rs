@@ -32,9 +32,8 @@ mod tables;
 mod wal;
 
 pub use adopted::StartingPoint;
-pub use check::{CitusMember, ServerClock, SourceCheck};
+pub use check::{CitusMember, SourceCheck};
 pub use decoding::gid::{GidPattern, GidPatternError};
-pub use decoding::gid_watch::GidWatch;
 pub use ownership::{LoggedSlot, SlotOwner};
 pub use replica_standby::ReplicaStandby;
 pub use retention::DropOutcome;

@@ -159,8 +159,6 @@ impl PostgresSource {
             citus,
             rules: Arc::clone(&self.options.tables),
             publication: publication.clone(),
-            gids: gids.clone(),
-            gid_watch: self.options.gid_watch.clone(),
             reports: Arc::clone(&self.reports),
             sql: None,
             sessions,

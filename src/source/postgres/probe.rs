@@ -42,7 +42,6 @@ impl Probe for PostgresSource {
         let mut warnings = self.publication_watch.hazards.lock().warnings(&self.target);
         warnings.extend(withheld::warning(&self.target, &self.options.tables));
         warnings.extend(self.guards.warnings());
-        warnings.extend(self.options.gid_watch.warning());
         warnings.extend(self.replica_standby.as_ref().and_then(|standby| standby.warning()));
         warnings
     }

@@ -5,7 +5,6 @@
 //! cached session, through `query` and its variants. Streams and copies open their own sessions.
 
 use super::decoding::gid::GidPattern;
-use super::decoding::gid_watch::GidWatch;
 use super::lag::FlushHistory;
 use super::replica_standby::ReplicaStandby;
 use super::rows::ComparingSession;
@@ -65,8 +64,6 @@ pub struct SourceOptions {
     pub tables: Arc<TableRules>,
     /// Extracts the transaction ID from a gid.
     pub gids: GidPattern,
-    /// Tracks the gids that this source's servers prepare.
-    pub gid_watch: GidWatch,
     /// How long slot creation initially waits for any one transaction. Always
     /// [`crate::limits::SLOT_LOCK_TIMEOUT`], except in tests.
     pub slot_lock_timeout: Duration,
@@ -506,7 +503,6 @@ mod tests {
             slot: "untorn".into(),
             tables: Arc::default(),
             gids: GidPattern::default(),
-            gid_watch: GidWatch::default(),
             slot_lock_timeout: Duration::ZERO,
         };
         let source = PostgresSource::new(options).unwrap();

@@ -173,7 +173,7 @@ async fn a_gid_used_again_waits_for_its_earlier_use() {
     prepare(b, "again", 2).await;
     commit(a, "again").await;
     pay(a, "again", 3).await;
-    daemon.until_waits_for("again", "gid-in-use", Some("shard-b")).await;
+    daemon.until_waits_for("again", "commit", Some("shard-b")).await;
     commit(b, "again").await;
     daemon.until_finished("again").await;
     until_rows(&daemon, 3).await;

@@ -303,7 +303,7 @@ fn two_phase(plans: &[Plan], streams: usize, commit_order: CommitOrder) -> Histo
             if plan.commits {
                 transactions[one.plan].committed.get_or_insert(micros(now));
                 let involved =
-                    if ordinary { Involvement::OnlyThisStream } else { Involvement::Discovered };
+                    if ordinary { Involvement::OnlyThisStream } else { Involvement::Guessed };
                 facts.push(Fact::Commit {
                     transaction,
                     branch,
@@ -415,11 +415,7 @@ struct Run<'h> {
 
 impl<'h> Run<'h> {
     fn new(history: &'h History) -> Self {
-        let settings = Settings {
-            commit_order: history.commit_order,
-            clock_skew_micros: 0,
-            ..Settings::default()
-        };
+        let settings = Settings { commit_order: history.commit_order, ..Settings::default() };
         let count = history.streams.len();
         let machine = Coordinator::restore(settings.clone(), None).unwrap();
         let mut run = Self {
@@ -747,16 +743,20 @@ impl<'h> Run<'h> {
                     .iter()
                     .for_each(|branch| assert!(parts.entry(*branch).or_default().insert(*tablet)));
             }
-            let number = parts.keys().next().and_then(owner_of).unwrap();
-            assert_eq!(parts, transactions[number].branches, "{transaction} is incomplete");
-            assert!(
-                transactions[number].committed.is_some(),
-                "{transaction} was aborted at the source"
-            );
-            assert!(
-                decided.insert(number, (*position, *time)).is_none(),
-                "{transaction} is applied twice"
-            );
+            // Transactions whose gids could be confused are committed together.
+            let numbers = BTreeSet::from_iter(parts.keys().map(|branch| owner_of(branch).unwrap()));
+            let whole = numbers.iter().flat_map(|number| transactions[*number].branches.clone());
+            assert_eq!(parts, BTreeMap::from_iter(whole), "{transaction} is incomplete");
+            for number in numbers {
+                assert!(
+                    transactions[number].committed.is_some(),
+                    "{transaction} was aborted at the source"
+                );
+                assert!(
+                    decided.insert(number, (*position, *time)).is_none(),
+                    "{transaction} is applied twice"
+                );
+            }
         }
         for (number, one) in
             transactions.iter().enumerate().filter(|(_, one)| !one.branches.is_empty())
@@ -822,12 +822,13 @@ impl<'h> Run<'h> {
                     .iter()
                     .any(|(s, (_, end))| two.get(s).is_some_and(|(begin, _)| end < begin));
                 assert!(
-                    !precedes || before.1 < after.1,
+                    !precedes || before.1 <= after.1,
                     "use {first} precedes use {second}, but got a later time"
                 );
             }
         }
-        let mut times: Vec<_> = decided.values().copied().collect();
+        let mut times: Vec<_> =
+            self.commits.values().map(|(position, time, _)| (*position, *time)).collect();
         times.sort_unstable();
         assert!(
             times.windows(2).all(|pair| pair[0].1 < pair[1].1),

@@ -197,25 +197,29 @@ async fn verify_names_damaged_rows_and_nothing_else_while_money_moves() {
     stop.store(true, Ordering::Relaxed);
     trading.await.unwrap();
     // Only one of the two servers has committed this transaction, but all of it is visible on the
-    // replica.
+    // replica, because its gid is of a unique kind.
     for server in &shop {
         let sql = "BEGIN; UPDATE accounts SET balance = 5 WHERE id IN (700, 100700);
-                   INSERT INTO events VALUES ('half', 0); PREPARE TRANSACTION 'half'";
+                   INSERT INTO events VALUES ('half', 0); PREPARE TRANSACTION '1_aGFsZmhhbGY=_'";
         server.execute(sql).await;
     }
-    shop[0].execute("COMMIT PREPARED 'half'").await;
+    shop[0].execute("COMMIT PREPARED '1_aGFsZmhhbGY=_'").await;
     let (code, report) = verify(&daemon, &["--table", "public.accounts"]);
     assert_eq!((code, differences(&report).len()), (1, 0), "{report}");
     let unsettled = report["tables"][0]["unsettled"][0].as_str().unwrap();
-    assert_eq!(unsettled, "id 100700: prepared transactions have not ended: \"half\" on shard-b");
+    assert_eq!(
+        unsettled,
+        "id 100700: prepared transactions have not ended: \"1_aGFsZmhhbGY=_\" on shard-b"
+    );
     let (code, report) = verify(&daemon, &["--table", "public.events"]);
     assert_eq!((code, differences(&report).len()), (1, 0), "{report}");
-    let unsettled = "what half, n 0: prepared transactions have not ended: \"half\" on shard-b";
+    let unsettled =
+        "what half, n 0: prepared transactions have not ended: \"1_aGFsZmhhbGY=_\" on shard-b";
     assert!(
         report["tables"][0]["unsettled"].as_array().unwrap().contains(&unsettled.into()),
         "{report}"
     );
-    shop[1].execute("COMMIT PREPARED 'half'").await;
+    shop[1].execute("COMMIT PREPARED '1_aGFsZmhhbGY=_'").await;
     let output = daemon.admin_command(&["verify", "--table", "public.accounts"]);
     let stdout = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success() && stdout.ends_with("rows\nequal: 1 table\n"), "{output:?}");

@@ -84,6 +84,17 @@ async fn until_reported(daemon: &Daemon, cause: &str, message: &str) {
     );
 }
 
+/// Waits until a part is overdue, and runs the `untorn skip` that the status suggests.
+async fn skip_overdue(daemon: &Daemon) {
+    let name = || {
+        let status = String::from_utf8(daemon.admin_command(&["status"]).stdout).unwrap();
+        let (_, rest) = status.split_once("untorn skip ")?;
+        Some(rest.split(|c: char| !c.is_alphanumeric()).next()?.to_owned())
+    };
+    let name = daemon.until("an overdue part", name).await;
+    assert!(daemon.admin_command(&["skip", &name]).status.success(), "{name}");
+}
+
 /// Runs transfers in both directions until stopped. Each transfer's second part commits ten
 /// transfers after its first.
 async fn transfer(sessions: Vec<tokio_postgres::Client>, stop: Arc<AtomicBool>) {
@@ -163,25 +174,23 @@ async fn marked_transfers_are_atomic_from_the_first_read_on_and_through_kills() 
 async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     let mut servers = servers().await;
     let daemon = start(&servers, "release = 'atomic'\nparts_within = '1s'");
-    let ordered = start_second(&servers, "");
-    tokio::join!(daemon.until_ready(), ordered.until_ready());
+    daemon.until_ready().await;
     servers[1].stop();
     for sql in [marked("lost", 1, &add(1, 1)), add(1, 10), add(2, 100)] {
         servers[0].execute(&sql).await;
     }
-    until_reported(&ordered, "ignored", "replica.release").await;
-    drop(ordered);
     until_sum(&daemon, 100).await;
     daemon.until_waits_for("lost", "part", None).await;
     let is_explained = || {
         daemon.explain("lost")[0]
             .to_string()
-            .contains("is missing part 2 of 2; no part is abandoned")
+            .contains("is missing part 2 of 2; a server is not responding")
             .then_some(())
     };
     daemon.until("the server is reported as unreachable", is_explained).await;
     assert_eq!(sum(&daemon), Some(100));
     servers[1].start_server().await;
+    skip_overdue(&daemon).await;
     until_reported(&daemon, "given-up", "is missing part 2 of 2, which is abandoned").await;
     until_sum(&daemon, 111).await;
 
@@ -205,6 +214,7 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
     )
     .await;
     until_reported(&daemon, "wrong", "is not of the form").await;
+    skip_overdue(&daemon).await;
     execute(
         &b,
         &format!(

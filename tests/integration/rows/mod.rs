@@ -4,6 +4,7 @@ mod citus;
 pub mod damaged_rows;
 mod distributed;
 pub mod every_row;
+mod guessed_gids;
 mod key_lookups;
 mod linear_queries;
 mod markers;

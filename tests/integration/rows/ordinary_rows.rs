@@ -185,19 +185,4 @@ async fn bytes_without_an_encoding_and_branches_without_a_common_gid() {
         "{parts:?}"
     );
     execute(&two, "COMMIT PREPARED '__pgdog_2pc_7f_9_1'").await;
-    // Other gids cause a warning if they look like branches of one transaction.
-    for (client, gid) in [(&one, "move-1-shard0"), (&two, "move-1-shard1")] {
-        execute(
-            client,
-            &format!("BEGIN; DELETE FROM names WHERE id > 9; PREPARE TRANSACTION '{gid}'"),
-        )
-        .await;
-        execute(client, &format!("COMMIT PREPARED '{gid}'")).await;
-    }
-    let warned = |status: &serde_json::Value| {
-        status["warnings"][0].as_str().is_some_and(|warning| {
-            warning.contains("move-1-shard0") && warning.contains("gid_pattern")
-        })
-    };
-    daemon.until_status("a warning", warned).await;
 }

@@ -104,6 +104,7 @@ async fn a_scan_waits_for_a_commit_that_later_ones_overtake() {
         .await;
     assert!(scan_after(&daemon, &after, "300ms").unwrap_err().contains("did not reach"));
     servers[1].start_server().await;
+    servers[1].execute("COMMIT PREPARED 'both'").await;
     assert_eq!(scan_after(&daemon, &after, "2m").unwrap(), ["0,2", "1,2", "2,2"]);
 }
 

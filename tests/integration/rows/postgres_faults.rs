@@ -332,6 +332,10 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains(variant: Va
     servers[0].execute("COMMIT PREPARED 'open'").await;
     daemon.start();
     daemon.until_ready().await;
+    daemon.until_waits_for("open", "commit", Some("shard-b")).await;
+    daemon.kill();
+    daemon.start();
+    servers[1].execute("COMMIT PREPARED 'open'").await;
     daemon
         .until("the complete transaction is visible", || {
             let rows = daemon.scan("public.t", "safe", "csv").ok()?;
@@ -340,9 +344,6 @@ async fn a_prepared_transaction_outlives_restarts_and_sigterm_drains(variant: Va
             (visible == 2).then_some(())
         })
         .await;
-    daemon.kill();
-    daemon.start();
-    servers[1].execute("COMMIT PREPARED 'open'").await;
     until_equal(&daemon, &servers, "public.t").await;
     daemon.until_finished("open").await;
     assert!(daemon.terminate().success(), "{}", daemon.log());
@@ -379,6 +380,9 @@ async fn two_databases_of_one_server_are_two_tablets() {
     execute(&a, "BEGIN; UPDATE t SET v = 'pay' WHERE id = 1; PREPARE TRANSACTION 'pay:a'").await;
     execute(&b, "BEGIN; UPDATE t SET v = 'pay' WHERE id = 11; PREPARE TRANSACTION 'pay:b'").await;
     execute(&b, "COMMIT PREPARED 'pay:b'").await;
+    daemon.until_waits_for("pay", "commit", Some("shard-a")).await;
+    assert_eq!(daemon.explain("pay").len(), 1);
+    execute(&a, "COMMIT PREPARED 'pay:a'").await;
     let torn = |rows: &str| rows.matches("pay").count() == 1;
     daemon
         .until("the transaction is visible", || {
@@ -387,8 +391,6 @@ async fn two_databases_of_one_server_are_two_tablets() {
             rows.contains("pay").then_some(())
         })
         .await;
-    assert_eq!(daemon.explain("pay").len(), 1);
-    execute(&a, "COMMIT PREPARED 'pay:a'").await;
     // One tablet's TRUNCATE leaves the other's rows.
     execute(&a, "BEGIN; TRUNCATE t; INSERT INTO t VALUES (3, 'new'); COMMIT").await;
     daemon

@@ -5,7 +5,7 @@ use std::time::Duration;
 use untorn_api::source::{Probe, Source, SourceError};
 use untorn_pg_client::Target;
 use untorn_source::postgres::{
-    GidPattern, GidWatch, Pattern, PostgresSource, Rename, SourceOptions, TableRules,
+    GidPattern, Pattern, PostgresSource, Rename, SourceOptions, TableRules,
 };
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::replay::Replay;
@@ -19,7 +19,6 @@ fn options(url: String) -> SourceOptions {
         slot: "untorn_a".into(),
         tables: Arc::default(),
         gids: GidPattern::default(),
-        gid_watch: GidWatch::default(),
         slot_lock_timeout: Duration::from_secs(20),
     }
 }

@@ -3,13 +3,21 @@
 
 use super::universe::RunConfig;
 use super::universe::faults::FaultKind::{self, *};
+use super::universe::plan::Gids;
 use untorn_core::coordinator::CommitOrder::{Atomic, CommonClock, Ordered};
 use untorn_core::planted::Bug;
 
 /// Returns the configuration of a run that is likely to expose `bug`. For most bugs, it adds some
 /// faults to those that are drawn from the seed, and may fix the commit order.
 pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
-    let drawn = RunConfig::from_seed(seed);
+    // The waits for guessed gids make up for many mistakes, so most bugs show best without them.
+    let gids = match bug {
+        Bug::OutcomeNotAwaited | Bug::UsesDecidedApart | Bug::RolledBackBranchStays => Gids::Equal,
+        Bug::UnmatchedDecidedApart => Gids::Unmatched,
+        Bug::PartsNotAwaited | Bug::ForcedWithoutHold => Gids::Markers,
+        _ => Gids::Unique,
+    };
+    let drawn = RunConfig { gids, ..RunConfig::from_seed(seed) };
     let (kinds, commit_order): (&[FaultKind], _) = match bug {
         Bug::GateIgnoresOneStream | Bug::SafeTimeIsLargest => {
             (&[ReorderStreams], Some(CommonClock))
@@ -74,7 +82,12 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
             (&[LateBranch, SilentServer, ReorderStreams], Some(Ordered))
         }
         Bug::WritersReordered => (&[ReorderStreams, ManagerDies], Some(Atomic)),
-        Bug::GidJoinsAnyUse => (&[GidReuse, ReorderStreams], Some(Ordered)),
+        Bug::OutcomeNotAwaited | Bug::UsesDecidedApart => {
+            (&[GidReuse, ReorderStreams, ManagerDies], Some(Ordered))
+        }
+        Bug::UnmatchedDecidedApart | Bug::PartsNotAwaited | Bug::ForcedWithoutHold => {
+            (&[ReorderStreams, ManagerDies], Some(Ordered))
+        }
         Bug::RolledBackBranchStays => (&[GidReuse], Some(Ordered)),
         Bug::StalePullerReports => (&[PullerChange, LateAnswer, Replay, Delay], None),
         Bug::EvictedWhenOneApplied => {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use untorn_api::access::{ClientFiles, KeyError, Keyring, Secret};
+use untorn_core::coordinator::GidRules;
 use untorn_source::cdc::{CdcSource, CdcTablet, KeyFormat};
 use untorn_source::postgres::TableRules;
 
@@ -48,8 +49,8 @@ pub struct PostgresSourceConfig {
     /// expression with a group `txn`. `None` means the known coordinators' patterns, or else the
     /// entire gid.
     pub gid_pattern: Option<String>,
-    /// How far the servers' clocks may differ.
-    pub clock_skew: Duration,
+    /// What the applications promise about their gids.
+    pub gids: GidRules,
     /// The maximum bytes per second that a copy reads from one server. `None` means unlimited.
     pub copy_rate: Option<u64>,
     /// How many tables of one server are copied in parallel; at least 1.

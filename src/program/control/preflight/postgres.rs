@@ -19,7 +19,7 @@ use untorn_replica as replica;
 use untorn_replica::Types;
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
 use untorn_source::postgres::{
-    CitusMember, GidPattern, GidWatch, PostgresSource, SourceCheck, SourceOptions,
+    CitusMember, GidPattern, PostgresSource, SourceCheck, SourceOptions,
 };
 
 /// What the check of the replica needs to know about the sources.
@@ -46,19 +46,8 @@ impl ConnectReport {
         source: &'a PostgresSourceConfig,
         log: Option<&Coordinator>,
     ) -> SourceFindings<'a> {
-        // All servers share one watch, so that their gids can be compared with each other.
-        let gids = GidWatch::default();
-        let results = join_all(
-            source.tablets.iter().map(|tablet| check_postgres_source(source, tablet, gids.clone())),
-        )
-        .await;
-        if let Some(warning) = gids.warning() {
-            self.warnings.push(
-                "source.gid_pattern",
-                warning,
-                "specify the part of the gid that a transaction's branches share",
-            );
-        }
+        let checks = source.tablets.iter().map(|tablet| check_postgres_source(source, tablet));
+        let results = join_all(checks).await;
 
         // A missing slot is normal before the first run. The caller reports it only if the replica
         // already has transactions from that server.
@@ -105,7 +94,7 @@ impl ConnectReport {
         tablet: &PostgresTabletConfig,
     ) {
         // A daemon that has just started may have created the slot since the first check.
-        let rechecked = Box::pin(check_postgres_source(source, tablet, GidWatch::default())).await;
+        let rechecked = Box::pin(check_postgres_source(source, tablet)).await;
         if rechecked.is_ok_and(|checked| !checked.lacks_slot) {
             return;
         }
@@ -147,10 +136,9 @@ impl ConnectReport {
         for (index, later) in servers.iter().enumerate() {
             for earlier in &servers[..index] {
                 self.check_distinct(earlier, later);
-                self.check_clocks(source, earlier, later);
             }
         }
-        if source.gid_pattern.is_none() {
+        if source.gid_pattern.is_none() && !source.gids.are_independent {
             self.check_gids(servers);
         }
 
@@ -222,39 +210,12 @@ impl ConnectReport {
             );
         }
     }
-
-    /// Checks that two servers' clocks agree within `source.clock_skew`.
-    fn check_clocks(
-        &mut self,
-        source: &PostgresSourceConfig,
-        earlier: &CheckedServer<'_>,
-        later: &CheckedServer<'_>,
-    ) {
-        let Some(earlier_clock) = earlier.check.clock else { return };
-        let Some(later_clock) = later.check.clock else { return };
-        let first = earlier.name;
-        let skew = earlier_clock.min_difference(later_clock);
-        if skew > source.clock_skew {
-            let allowed = source.clock_skew.as_millis();
-            self.faults.push(
-                "source.clock_skew",
-                format!(
-                    "the clocks of {first:?} and {:?} differ by at least {} ms, which exceeds \
-                     the limit of {allowed} ms: transactions that reuse a gid may be confused",
-                    later.name,
-                    skew.as_millis()
-                ),
-                "synchronize the clocks (NTP), or raise it above the difference",
-            );
-        }
-    }
 }
 
 /// Connects to one source server and runs its checks.
 async fn check_postgres_source(
     source: &PostgresSourceConfig,
     tablet: &PostgresTabletConfig,
-    gid_watch: GidWatch,
 ) -> Result<SourceCheck, CheckError> {
     let pattern = source.gid_pattern.as_deref().unwrap_or_default();
     let gids = GidPattern::parse(pattern).map_err(CheckError::setup)?;
@@ -266,7 +227,6 @@ async fn check_postgres_source(
         slot: tablet.slot.clone(),
         tables: Arc::clone(&tablet.tables),
         gids,
-        gid_watch,
         slot_lock_timeout: SLOT_LOCK_TIMEOUT,
     };
     let server = PostgresSource::new(options).map_err(CheckError::setup)?;

@@ -18,7 +18,7 @@ use untorn_core::problem::{Kind, Problem, Server};
 use untorn_pg_client::literal;
 use untorn_pg_client::parameters::ConnectionString;
 use untorn_source::limits::SLOT_LOCK_TIMEOUT;
-use untorn_source::postgres::{GidPattern, GidWatch, PostgresSource, SourceOptions};
+use untorn_source::postgres::{GidPattern, PostgresSource, SourceOptions};
 
 const FILE: &str = "slots.json";
 
@@ -70,7 +70,6 @@ impl ListedSlot {
             slot: self.slot.clone(),
             tables: Arc::default(),
             gids: GidPattern::default(),
-            gid_watch: GidWatch::default(),
             slot_lock_timeout: SLOT_LOCK_TIMEOUT,
         };
         PostgresSource::new(options).map_err(|error| DropError::InvalidAddress(error.into()))

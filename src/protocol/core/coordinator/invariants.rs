@@ -93,7 +93,10 @@ fn has_all_records(state: &State, transaction: &Transaction) -> bool {
     let Some(commit) = &transaction.commit else { return false };
     let branches = &transaction.branches;
     let Some(listed) = &commit.listed else {
-        return commit.discovered && branches.iter().all(|b| b.applying || b.bystander);
+        let has_outcomes = !transaction.is_guessed() || branches.iter().all(|b| b.ended);
+        return commit.discovered
+            && has_outcomes
+            && branches.iter().all(|b| b.applying || b.bystander);
     };
     listed.iter().all(|involved| {
         // A tablet that was split may have ended without an Applying record of its own.
@@ -168,8 +171,14 @@ pub fn indexes(state: &State) -> Option<String> {
     }
 
     let mut parts = state.commits.markers.undecided().flat_map(|marked| &marked.parts);
-    if let Some(part) = parts.find(|part| !state.commits.is_undecided(part.transaction)) {
+    if state.commits.guesses.forced.is_none()
+        && let Some(part) = parts.find(|part| !state.commits.is_undecided(part.transaction))
+    {
         return bad("undecided marked transactions", &part.transaction);
+    }
+    let is_stale = |id: &&TransactionId| lookup(id).is_none_or(|t| t.commit.is_some());
+    if let Some(id) = state.commits.agenda.uncommitted.iter().find(is_stale) {
+        return bad("uncommitted transactions", id);
     }
     let stale = state.commits.not_running.keys().find(|id| !state.commits.is_undecided(**id));
     stale.and_then(|id| bad("possible orphans", id))

@@ -1,6 +1,6 @@
 //! The coordinator: the three state machines, and the log that they share.
 
-use super::log::{CommitOrder, Entry, TabletMap};
+use super::log::{CommitOrder, Entry, GidRules, TabletMap};
 use super::parts::Unlogged;
 use super::parts::copy_requests::CopyRequests;
 use super::parts::replacing::ReplacementRules;
@@ -14,6 +14,7 @@ use super::transactions::pulling::Pullers;
 use super::transactions::reading::ReadPoints;
 use super::transactions::source_queries::SourceQueries;
 use super::transactions::staging_limit::StagingLimit;
+use super::transactions::stalls::Stalls;
 use super::transactions::state::{CommitState, Refused};
 use super::{Output, State};
 use crate::limits::{APPLY_WINDOW, BUILT_IN_BATCH_INTERVAL, TRANSACTIONS_HELD};
@@ -27,10 +28,9 @@ use std::time::Duration;
 pub struct Settings {
     /// How transactions are decided.
     pub commit_order: CommitOrder,
-    /// The maximum difference between the source servers' clocks, in microseconds. Needed to
-    /// distinguish uses of the same gid.
-    pub clock_skew_micros: u64,
-    /// How long to wait for the parts of a marked transaction, if configured.
+    /// What the configuration declares about gids.
+    pub gids: GidRules,
+    /// How long the parts of a marked transaction usually take at most, if configured.
     pub parts_within: Option<Duration>,
     /// See [`Coordinator::discovery_interval`].
     pub discovery_interval: Option<Duration>,
@@ -74,7 +74,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             commit_order: CommitOrder::CommonClock,
-            clock_skew_micros: 500_000,
+            gids: GidRules::default(),
             parts_within: None,
             discovery_interval: None,
             batch_interval: BUILT_IN_BATCH_INTERVAL,
@@ -123,6 +123,7 @@ pub struct Coordinator {
     pub(super) pullers: Pullers,
     pub(super) blockers: Blockers,
     pub(super) groups: Groups,
+    pub(super) stalls: Stalls,
     pub(super) backpressure: Backpressure,
     pub(super) staging: StagingLimit,
     pub(super) parts: Unlogged,
@@ -153,6 +154,7 @@ impl Coordinator {
             pullers: Pullers::default(),
             blockers: Blockers::default(),
             groups: Groups::default(),
+            stalls: Stalls::default(),
             parts: Unlogged::default(),
         })
     }

@@ -90,10 +90,17 @@
 //! # Markers
 //!
 //! An application without two-phase commit marks each single-server transaction as a part of a
-//! larger one. With [`CommitOrder::Atomic`] a part waits until all parts have arrived
-//! (`transactions/state/markers.rs`) or been abandoned (`transactions/marked_parts.rs`).
-//! Transactions that then wait for each other are committed by one decision, and applied as one
-//! transaction (`transactions/groups.rs`).
+//! larger one. A part waits until all parts have arrived (`transactions/state/markers.rs`) or been
+//! abandoned (`transactions/marked_parts.rs`). Transactions that then wait for each other are
+//! committed by one decision, and applied as one transaction (`transactions/groups.rs`, and
+//! `transactions/cuts.rs` in stream order).
+//!
+//! # Guesses
+//!
+//! Most gids do not prove which branches belong together. Such a transaction waits for the outcome
+//! of every branch (`transactions/state/guesses.rs`), and is decided together with all that may
+//! have another of its branches (`transactions/cuts.rs`). If the waiting transactions fill the
+//! memory, they are decided while readers are held (`transactions/stalls.rs`).
 //!
 //! # Copies, and streams that join and leave
 //!
@@ -180,7 +187,7 @@ pub use transactions::skipping::{SkipResult, dispute_remedies};
 pub use transactions::source_positions::SourcePositions;
 pub use transactions::state::{
     Applied, Branch, BranchExtra, CommitRecord, CommitState, CutEvent, Decided, Decision, Disputes,
-    ForeignSlot, Generation, HoldChange, Incidents, Joining, LocalOutcome, LocalState, Marked,
-    MarkedPart, MarkerError, Missing, PartialTransactions, ReadPoint, Refused, StartPhase,
+    ForeignSlot, Generation, Guess, HoldChange, Incidents, Joining, LocalOutcome, LocalState,
+    Marked, MarkedPart, MarkerError, Missing, PartialTransactions, ReadPoint, Refused, StartPhase,
     StreamRecord, TableSwitch, Transaction, TransactionStatus, Transactions, Work,
 };

@@ -2,7 +2,7 @@
 //! of the new epoch.
 
 use super::Coordinator;
-use super::log::{CommitOrder, Item, MappedTablet, TabletMap};
+use super::log::{CLOCKS_UNRELATED, CommitOrder, GuessItem, Item, MappedTablet, TabletMap};
 use super::transactions::state::ReadPoint;
 use crate::record::{Epoch, HybridTime, LogPosition, ReplicaTabletId};
 
@@ -55,9 +55,13 @@ impl Coordinator {
             self.log.add(now, Item::Created { release: self.settings.commit_order });
         }
 
-        let clock_skew_micros = self.settings.clock_skew_micros;
+        self.note_ignored_markers(now);
+        let clock_skew_micros = CLOCKS_UNRELATED;
         self.log.open(epoch);
         self.log.add(now, Item::Opened { epoch, owner: owner.to_owned(), clock_skew_micros });
+        if self.commits().guesses.rules != self.settings.gids {
+            self.log.add(now, Item::Guess(GuessItem::Rules(self.settings.gids)));
+        }
 
         // The first leader with tablets fixes the map. Later configurations must match it.
         if self.map().tablets.is_empty() && !tablets.is_empty() {

@@ -144,9 +144,17 @@ impl PendingLog {
         self.add_awaited(now, Awaited::Table(table.to_owned()), true);
     }
 
+    /// Holds readers for the other parts of transactions that are about to be forced. This happens
+    /// even if holds are disabled, which accepts partial transactions only during a copy.
+    pub(super) fn hold_for_parts(&mut self, now: HybridTime) {
+        self.add_awaited(now, Awaited::Parts, true);
+    }
+
     fn add_awaited(&mut self, now: HybridTime, awaited: Awaited, holds_readers: bool) {
-        // The first cut waits for all tables anyway, but not for a server that joins late.
-        let is_needed = self.state.commits.safe.is_some() || matches!(awaited, Awaited::Server(_));
+        // The first cut waits for all tables anyway, but not for a server that joins late, or for
+        // the parts of forced transactions.
+        let is_needed = self.state.commits.safe.is_some()
+            || matches!(awaited, Awaited::Server(_) | Awaited::Parts);
         if !is_needed || self.state.commits.commit_order == CommitOrder::CommonClock {
             return;
         }

@@ -17,7 +17,12 @@ impl Coordinator {
             self.scan_backlog(now);
         }
 
-        self.settle(now);
+        if self.is_search_due() {
+            self.settle_searching(now, usize::MAX);
+            self.watch_stalls(now);
+        } else {
+            self.settle(now);
+        }
 
         // Copies and joins wait for decisions, and a hold waits for copies and joins. Safe time can
         // advance again once the hold has ended.

@@ -195,6 +195,9 @@ kinds! {
     /// A transaction became visible without one of its parts.
     TransactionIncomplete = "transaction-incomplete" =>
         "Complete or undo it at the sources, and run `untorn skip TXN`.",
+    /// A committed transaction waits for a possible other part, and holds back readers.
+    TransactionUndecided = "transaction-undecided" =>
+        "End the prepared transaction, commit or skip the marked one, or declare your gids.",
     /// After an interruption, untorn waits for a source to resend a large transaction.
     TransactionAwaited = "transaction-awaited" =>
         "Make that source reachable, or remove it from the configuration if it is lost.",

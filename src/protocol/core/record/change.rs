@@ -72,8 +72,10 @@ pub enum Involved {
     Listed(Vec<InvolvedTablet>),
     /// Only the stream that carries the record (an ordinary PostgreSQL commit).
     OnlyThisStream,
-    /// Unknown, and determined by discovery (a COMMIT PREPARED).
+    /// Unknown, and determined by discovery (a COMMIT PREPARED with a unique gid).
     Discovered,
+    /// The same with any other gid, which does not prove which branches belong together.
+    Guessed,
 }
 
 /// One record of a stream.
@@ -92,13 +94,10 @@ pub enum Record {
         transaction: SourceTransactionId,
         /// The number of Write records, if the source counts them.
         records: Option<u64>,
-        /// When the branch was prepared. PostgreSQL lets applications reuse a gid, and this time
-        /// helps to determine which use of the gid the branch belongs to.
+        /// When the branch was prepared, by its server's clock.
         prepared_at: Option<HybridTime>,
-        /// The name under which the source will end this branch, if it differs from the
-        /// transaction's ID: the full gid, when `gid_pattern` matches only part of it. Stored with
-        /// the open branch, because a stream that resumes after this record has no other way to
-        /// find the branch.
+        /// The full gid, if a pattern has taken the transaction's ID from it. Stored with the open
+        /// branch, because a stream that resumes after this record has no other way to find it.
         label: Option<String>,
     },
     /// An ordinary transaction is a part of a marked one. Appears between its Applying and Commit

@@ -2,17 +2,15 @@
 //! fixes it, and change nothing on the server.
 //!
 //! `PostgresSource::check` examines one server. Its result also has the facts that the caller
-//! compares between servers, such as their clocks and their tables.
+//! compares between servers, such as their identities and their tables.
 
 mod citus;
-mod clock;
 mod privileges;
 mod settings;
 mod slots;
 mod tables;
 
 pub use citus::CitusMember;
-pub use clock::ServerClock;
 
 use super::source::PostgresSource;
 use super::tables::published;
@@ -21,15 +19,10 @@ use crate::postgres::error::SourceFailure;
 use crate::postgres::server::failover::ServerIdentity;
 use crate::postgres::server::inspect::{self, VERSION_MIN};
 use crate::postgres::server::session::SourceSessions;
-use std::time::Duration;
 use untorn_api::source::SourceError;
 use untorn_core::problem::{Problem, Server, Severity};
 use untorn_core::record::TableSchema;
 use untorn_pg_client::{Failure, Sql, quote};
-
-/// How many times a server's prepared transactions are sampled.
-const GID_SAMPLES: usize = 20;
-const GID_SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// What `check` found on a server, for comparison with the others.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -44,8 +37,6 @@ pub struct SourceCheck {
     /// When the server was started, in microseconds since 1970. Distinguishes cloned clusters,
     /// which share a system identifier.
     pub started_at: i64,
-    /// The server's clock relative to ours.
-    pub clock: Option<ServerClock>,
     /// The schemas that the replicated tables should have on the replica.
     pub tables: Vec<TableSchema>,
     /// Whether the slot does not exist.
@@ -109,29 +100,6 @@ impl PostgresSource {
         result.unwrap_or(true)
     }
 
-    /// Shows the gids of prepared transactions to the `GidWatch`, which warns if they may need a
-    /// `gid_pattern`. It samples repeatedly, because most branches exist for only milliseconds.
-    async fn sample_gids(&self, sql: &mut Sql) -> Result<(), Failure> {
-        let prepared = "SELECT gid FROM pg_catalog.pg_prepared_xacts
-            WHERE database = pg_catalog.current_database()
-             ORDER BY prepared DESC LIMIT 20";
-        let mut sightings = std::collections::BTreeMap::<String, usize>::new();
-        for _ in 0..GID_SAMPLES {
-            for row in sql.query(prepared, &[]).await? {
-                *sightings.entry(row.get("gid")).or_default() += 1;
-            }
-            tokio::time::sleep(GID_SAMPLE_INTERVAL).await;
-        }
-        // A single short-lived gid proves nothing: its other branch may have been missed, and its
-        // number may be a counter.
-        if sightings.len() > 1 || sightings.values().all(|times| *times == GID_SAMPLES) {
-            for gid in sightings.keys() {
-                self.options.gid_watch.observe(&self.options.gids, self.target.name(), gid);
-            }
-        }
-        Ok(())
-    }
-
     /// Runs the checks that use an SQL session. `has_session` is the result of `check_replication`.
     async fn inspect(
         &self,
@@ -155,7 +123,6 @@ impl PostgresSource {
             return Ok(());
         }
 
-        checked.clock = Some(ServerClock::measure(sql).await?);
         let started = "SELECT (EXTRACT(EPOCH FROM pg_catalog.pg_postmaster_start_time()) * \
              1000000)::int8::text";
         checked.started_at =
@@ -176,7 +143,6 @@ impl PostgresSource {
         };
         tables::check(sql, target, publication, &published, findings).await?;
         checked.citus = citus::check(sql, &self.options, &published, findings).await?;
-        self.sample_gids(sql).await?;
 
         let version = sql.text("SHOW server_version").await?.unwrap_or_default();
         checked.lacks_slot = server.slot.is_none();

@@ -135,7 +135,7 @@ impl TransactionAssembler {
     pub fn new(name: &str, gids: GidPattern, connection: u64, resume: &Resume) -> Self {
         let mut branches = HashMap::new();
         for branch in &resume.open_branches {
-            // A branch has a label only if its gid differs from its transaction's ID.
+            // A branch has a label unless its gid is its transaction's ID.
             let gid = match &branch.label {
                 Some(label) => label.clone(),
                 None => String::from_utf8_lossy(&branch.transaction.id).into_owned(),
@@ -512,20 +512,22 @@ impl TransactionAssembler {
             let index = self.push_branch(transaction, end, &id, Some(prepared_at), Some(gid));
             let branch =
                 OpenBranch { transaction: id, opened: OpId::new(end, 1), is_inherited: false };
-            self.push_branch_commit(branch, OpId::new(end, index), time);
+            self.push_branch_commit(branch, gid, OpId::new(end, index), time);
         } else if let Some(branch) = open {
-            self.push_branch_commit(branch, OpId::new(end, 1), time);
+            self.push_branch_commit(branch, gid, OpId::new(end, 1), time);
         }
         self.advance(end);
     }
 
     /// Adds the Commit record that ends a prepared branch to the batch.
-    fn push_branch_commit(&mut self, branch: OpenBranch, at: OpId, time: HybridTime) {
+    fn push_branch_commit(&mut self, branch: OpenBranch, gid: &str, at: OpId, time: HybridTime) {
+        let involved =
+            if self.gids.is_unique(gid) { Involved::Discovered } else { Involved::Guessed };
         let commit = Record::Commit {
             transaction: branch.transaction,
             branch: Some(BranchId { stream: self.stream, opened: branch.opened }),
             time,
-            involved: Involved::Discovered,
+            involved,
         };
         self.batch.records.push((at, commit));
     }
@@ -585,8 +587,11 @@ impl TransactionAssembler {
         );
         self.batch.adopted.extend(ended.adopted);
 
-        // The label lets a later connection find the branch by its full gid.
-        let label = gid.filter(|gid| gid.as_bytes() != &id.id[..]).map(str::to_owned);
+        // The label lets a later connection find the branch by its full gid. It also tells the
+        // leader that the other branches have no other ID.
+        let is_recognized =
+            |gid: &&str| gid.as_bytes() != &id.id[..] || self.gids.recognize(gid).is_some();
+        let label = gid.filter(is_recognized).map(str::to_owned);
         let applying = Record::Applying {
             transaction: id.clone(),
             records: Some(ended.records),

@@ -76,13 +76,30 @@ impl GidPattern {
     /// match.
     #[must_use]
     pub fn transaction<'g>(&self, gid: &'g str) -> Cow<'g, str> {
+        self.recognize(gid).unwrap_or(Cow::Borrowed(gid))
+    }
+
+    /// Returns the transaction ID, if the pattern matches.
+    #[must_use]
+    pub fn recognize<'g>(&self, gid: &'g str) -> Option<Cow<'g, str>> {
         let patterns = self.0.as_ref().map_or(&KNOWN[..], std::slice::from_ref);
         // `captures` allocates even if nothing matches.
         let captures =
             patterns.iter().find(|regex| regex.is_match(gid)).and_then(|regex| regex.captures(gid));
         match captures.and_then(|captures| captures.name("txn")) {
-            Some(group) => Cow::Borrowed(group.as_str()),
-            None => joint_commit_id(gid).map_or(Cow::Borrowed(gid), Cow::Owned),
+            Some(group) => Some(Cow::Borrowed(group.as_str())),
+            None => joint_commit_id(gid).map(Cow::Owned),
+        }
+    }
+
+    /// Whether the gid comes from a known coordinator, which gives no two transactions one ID.
+    #[must_use]
+    pub fn is_unique(&self, gid: &str) -> bool {
+        match &self.0 {
+            None => KNOWN.iter().any(|regex| regex.is_match(gid)) || joint_commit_id(gid).is_some(),
+            Some(regex) if regex.as_str() == XA => regex.is_match(gid),
+            // A pattern of one's own may take another part of such a gid, which need not be unique.
+            Some(_) => Self::default().recognize(gid).is_some_and(|id| id == self.transaction(gid)),
         }
     }
 }
@@ -180,6 +197,22 @@ mod tests {
         assert_ne!(of("untorn log reports 4.2"), of("untorn log reports 4.3"));
         assert_ne!(of("untorn log reports 4.2"), of("untorn other reports 4.2"));
         assert_eq!(of("untorn 7"), "untorn 7");
+    }
+
+    #[test]
+    fn only_the_ids_of_known_coordinators_are_unique() {
+        let known = GidPattern::default();
+        for gid in ["citus_0_8512_7_21", "__pgdog_2pc_7f3a_0", "1_MTAuMC4wLjcu_", "untorn l s 4.2"]
+        {
+            assert!(known.is_unique(gid), "{gid}");
+        }
+        assert!(!known.is_unique("tx-1") && known.recognize("tx-1").is_none());
+        assert!(GidPattern::parse("xa").unwrap().is_unique("-1_Zw==_"));
+        assert!(GidPattern::parse("citus").unwrap().is_unique("citus_0_8512_7_21"));
+
+        let whole = GidPattern::parse("^(?<txn>.+)$").unwrap();
+        assert!(whole.recognize("tx-1").is_some() && !whole.is_unique("tx-1"));
+        assert!(!GidPattern::parse("^(?<txn>citus)_").unwrap().is_unique("citus_0_8512_7_21"));
     }
 
     #[test]

@@ -15,7 +15,6 @@ pub(super) mod drop_notes;
 pub mod error;
 pub mod frame;
 pub(super) mod gid;
-pub(super) mod gid_watch;
 pub(super) mod long_values;
 mod marker;
 pub(super) mod read_ahead;

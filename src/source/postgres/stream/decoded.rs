@@ -16,8 +16,6 @@ use crate::postgres::decoding::ddl_watch::DdlWatch;
 use crate::postgres::decoding::description::tuples_of;
 use crate::postgres::decoding::error::ProtocolError;
 use crate::postgres::decoding::frame::{Decoder, Frame};
-use crate::postgres::decoding::gid::GidPattern;
-use crate::postgres::decoding::gid_watch::GidWatch;
 use crate::postgres::decoding::long_values::TextConverter;
 use crate::postgres::decoding::transaction::UnreplicableChange;
 use crate::postgres::error::{SourceFailure, fatal, reconnect};
@@ -52,10 +50,6 @@ pub struct StreamDecoder {
     /// Which tables are replicated.
     pub rules: Arc<TableRules>,
     pub publication: String,
-    /// Extracts the transaction ID from a gid.
-    pub gids: GidPattern,
-    /// Detects similar gids that the pattern does not group.
-    pub gid_watch: GidWatch,
     /// What the transaction leader has been told about the published tables.
     pub reports: Arc<Reports>,
     pub citus: CitusStream,
@@ -278,9 +272,6 @@ impl StreamDecoder {
         match message {
             Message::Type { type_id, type_name, .. } => {
                 self.state.types.insert(*type_id, type_name.clone());
-            }
-            Message::Prepare { gid, .. } | Message::StreamPrepare { gid, .. } => {
-                self.gid_watch.observe(&self.gids, self.target.name(), gid);
             }
             Message::Update { relation_id, .. } | Message::Delete { relation_id, .. } => {
                 self.state.needs_refresh |= self.state.identified_by_types.contains(relation_id);

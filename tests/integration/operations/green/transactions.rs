@@ -19,7 +19,7 @@ async fn stays_until_dismissed(site: &mut Site, transaction: &str) {
 
 on_both_replicas!(a_marked_transaction_is_given_up);
 async fn a_marked_transaction_is_given_up(variant: Variant) {
-    let replica_keys = "release = 'atomic'\nparts_within = '1s'";
+    let replica_keys = "parts_within = '1s'";
     let mut site = Site::new(Setup { replica_keys, ..Setup::new(variant) }).await;
     site.everywhere("CREATE TABLE accounts (id int PRIMARY KEY, balance int)").await;
     site.at_source("INSERT INTO accounts VALUES (1, 50); CREATE PUBLICATION untorn FOR ALL TABLES")
@@ -33,7 +33,12 @@ async fn a_marked_transaction_is_given_up(variant: Variant) {
            SELECT pg_logical_emit_message(true, 'untorn.part', '{"id": "pay-7", "part": 1, "of": 2}')"#,
     )
     .await;
-    stays_until_dismissed(&mut site, "pay-7").await;
+    site.until_problem("transaction-undecided", None).await;
+    site.restart();
+    let problem = site.until_problem("transaction-undecided", None).await;
+    assert!(problem["message"].as_str().unwrap().contains("pay-7"), "{problem:#}");
+    site.apply_remedy(&problem).await;
+    site.green("it is skipped").await;
 }
 
 on_both_replicas!(a_removed_server_had_a_part);

@@ -43,7 +43,7 @@ async fn explain_names_the_unreachable_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn skip_acknowledges_only_the_named_partial_transaction() {
+async fn skip_gives_up_only_the_named_marked_transaction() {
     let mut site = Site::prepare(1, TABLE).await;
     site.daemon.add_keys("replica", "release = 'atomic'\nparts_within = '1s'");
     site.launch();
@@ -54,10 +54,9 @@ async fn skip_acknowledges_only_the_named_partial_transaction() {
         );
         site.sources[0].execute(&first_part).await;
     }
-    site.until_equal(&["t"]).await;
     site.until_problem("the last is reported", |problem| mentions(problem, "sale-3")).await;
 
-    // Neither an earlier nor a later acknowledgment covers the second, even after a restart.
+    // Neither an earlier nor a later skip covers the second, even after a restart.
     site.run("skip sale-1");
     site.run("skip sale-3");
     site.stop();
@@ -68,5 +67,6 @@ async fn skip_acknowledges_only_the_named_partial_transaction() {
     };
     site.daemon.until_status("only the second is reported", only_the_second).await;
     site.run("skip sale-2");
+    site.until_equal(&["t"]).await;
     site.until_healthy().await;
 }

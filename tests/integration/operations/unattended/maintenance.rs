@@ -44,9 +44,11 @@ fn logins(server: &Postgres) -> usize {
 async fn assert_half_committed_row_is_no_difference(site: &Site) {
     for (id, source) in site.sources.iter().enumerate() {
         source.execute(&format!("INSERT INTO accounts VALUES ({id}, 0)")).await;
-        source.execute("BEGIN; UPDATE accounts SET sum = 5; PREPARE TRANSACTION 'bonus'").await;
+        let prepare = format!("PREPARE TRANSACTION '__pgdog_2pc_bonus_{id}'");
+        source.execute(&format!("BEGIN; UPDATE accounts SET sum = 5; {prepare}")).await;
     }
-    site.sources[0].execute("COMMIT PREPARED 'bonus'").await;
+    // PgDog's gids are unique, so the first commit shows both parts.
+    site.sources[0].execute("COMMIT PREPARED '__pgdog_2pc_bonus_0'").await;
     site.replica.until_rows("SELECT 1 FROM accounts HAVING sum(sum) = 10").await;
     let differences = || {
         let output =
@@ -58,7 +60,7 @@ async fn assert_half_committed_row_is_no_difference(site: &Site) {
     assert!(found.iter().all(|row| row["kind"] == "inconclusive"), "{found:?}");
 
     // Without a prepared transaction, the same difference is real.
-    site.sources[1].execute("COMMIT PREPARED 'bonus'").await;
+    site.sources[1].execute("COMMIT PREPARED '__pgdog_2pc_bonus_1'").await;
     site.replica.tamper("UPDATE accounts SET sum = 6 WHERE id = 1").await;
     let found = differences();
     assert!(found.len() == 1 && found[0]["kind"] == "changed", "{found:?}");

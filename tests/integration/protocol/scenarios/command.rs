@@ -1,8 +1,9 @@
 //! The commands of the scenario scripts.
 //!
 //! ```text
-//! open ordered: streams a b, tablets r0 r1[, clock-skew 10][, without-gate][, read-directly]
-//!     [, started][, window 2][, held 4][, parts-within 2]
+//! open ordered: streams a b, tablets r0 r1[, without-gate][, read-directly]
+//!     [, started][, window 2][, held 4][, parts-within 2][, independent-gids]
+//!     [, gids-reused-in-order]
 //! a: RECORD; RECORD; ...      one report of stream a; the records get the positions 1, 2, 3, ...
 //! a#1: ...                    the same from the puller with epoch 1
 //! a again | a gap             a repeated report | a report that leaves a gap
@@ -28,6 +29,9 @@
 //! adopt a: a1 a2              its service reports child streams
 //! tables a: t u               its tables at the time of the copy
 //! skip T                      an operator skips T
+//! accept M                    an operator gives up the missing parts of M
+//! problems                    the transactions that have waited long for their other parts
+//! promote a b                 a promotion has read these streams to their ends
 //! dispute                     the dispute of the last refused report is appended to the log
 //! reopen a | join c | stopped a CAUSE | tick 100ms | clock 500 | read | read t at 500 | explain T
 //! ```
@@ -41,6 +45,7 @@
 //! transaction), `late T 2 r0 @50 at 140` (a PREPARE from before the slot, sent with its commit).
 //! Writes may end with `after T,U` (the branches of this stream that wrote one of the keys
 //! earlier). `marked M 1/2 T 2 r0 at 130` is a `commit-one` that is part 1 of 2 of M.
+//! `commit-guessed T at 120` is a `commit-prepared` whose gid may not be unique.
 //! `span a:7 3 r0 at 130` is three ordinary transactions, with the xids 7 to 9 and one write each.
 //!
 //! Both kinds: `to 50` advances to position 50, `head 50` is a keepalive, and `acknowledge 9` sets
@@ -97,6 +102,20 @@ fn command(world: &mut World, word: &str, rest: &str) -> Result<(), String> {
             world.lines.push(skipped.map_or("nothing is given up".into(), |skip| {
                 format!("left out: {}", skip.omitted.join("; "))
             }));
+        }
+        "accept" => {
+            if !world.machine().handle_accept_partial(now, rest).value {
+                world.lines.push("nothing is accepted".into());
+            }
+        }
+        "problems" => {
+            let problems = world.machine().stalled(now);
+            world.lines.extend(problems.iter().map(ToString::to_string));
+        }
+        "promote" => {
+            let passed: Vec<_> = rest.split_whitespace().map(str::to_owned).collect();
+            let committed = world.machine().undiscovered();
+            world.machine().handle_last_round(now, committed, &passed);
         }
         "look" => {
             let (name, rest) = rest.split_once(" at ").ok_or("look STREAM at POSITION: TABLES")?;
@@ -366,7 +385,7 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
         _ => return Err("common-clock, ordered or atomic".into()),
     };
 
-    let mut settings = Settings { commit_order, clock_skew_micros: 0, ..Settings::default() };
+    let mut settings = Settings { commit_order, ..Settings::default() };
     let mut streams = Vec::new();
     let mut started = false;
     for part in rest.split(',') {
@@ -378,7 +397,8 @@ fn open(world: &mut World, rest: &str) -> Result<(), String> {
             ["tablets", ref names @ ..] => {
                 world.tablet_names = names.iter().map(|name| name.to_string()).collect()
             }
-            ["clock-skew", micros] => settings.clock_skew_micros = number(micros)?,
+            ["independent-gids"] => settings.gids.are_independent = true,
+            ["gids-reused-in-order"] => settings.gids.are_reused_in_order = true,
             ["parts-within", seconds] => {
                 settings.parts_within = Some(Duration::from_secs(number(seconds)?))
             }
@@ -730,10 +750,11 @@ fn fact(world: &World, stream: &mut Stream, record: &str) -> Result<Vec<Fact>, S
             let tablets = tablets(into)?;
             Fact::Branch { transaction: source(name), opened, records, tablets, after, applying }
         }
-        ["commit-prepared", name, "at", time] => {
+        [verb @ ("commit-prepared" | "commit-guessed"), name, "at", time] => {
             // A transaction that this stream never prepared gets a position that no branch has.
             let branch = Some(known(stream, name).unwrap_or(OpId::new(0, 7)));
-            let involved = Involvement::Discovered;
+            let is_unique = verb == "commit-prepared";
+            let involved = if is_unique { Involvement::Discovered } else { Involvement::Guessed };
             Fact::Commit { transaction: source(name), branch, at, time: micros(time)?, involved }
         }
         ["rollback-prepared", name] => {

@@ -233,6 +233,8 @@ pub fn missing(state: &State, missing: Missing) -> String {
             format!("the cut{}, behind {}", stream(Some(from)), named(first))
         }
         Missing::EarlierWrite(earlier) => format!("the earlier write of {}", named(earlier)),
+        Missing::Outcome(from) => format!("the outcome{}", stream(Some(from))),
+        Missing::Overlap => "what overlaps it".into(),
         Missing::Part => "a part".into(),
         Missing::OtherPart(part) => format!("the decision on {}", named(part)),
     }
@@ -358,6 +360,7 @@ impl Printer {
             Item::StreamShown { stream, time: from } => {
                 format!("{} takes part from {}", state.stream_name(*stream), time(*from))
             }
+            Item::Guess(item) => format!("guess: {item:?}"),
             Item::Hold(item) => format!("hold: {item:?}"),
             Item::Discovered(transaction) => format!("discovered {transaction}"),
             Item::Binding(_) | Item::Scoped { .. } => format!("released: {item:?}"),

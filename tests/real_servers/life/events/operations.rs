@@ -70,7 +70,8 @@ fn lose_slot(draw: &mut Draw) -> Event {
 
 /// A two-phase transaction stays prepared on all sources but one while other things happen.
 fn open_transfer(draw: &mut Draw) -> Event {
-    let gid = draw.name("open");
+    // Only a gid of a unique kind, such as PgDog's, lets later transactions pass.
+    let gid = format!("__pgdog_2pc_{}_0", draw.name("open"));
     let first = draw.source();
     let prepare = format!("BEGIN; SELECT lab.insert('ledger', 1); PREPARE TRANSACTION '{gid}'");
     let commit = |on| Migrate(on, format!("COMMIT PREPARED '{gid}'"));

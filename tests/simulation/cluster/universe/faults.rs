@@ -64,7 +64,7 @@ pub enum FaultKind {
     /// The transaction manager crashes before it has committed all prepared branches, and resumes
     /// later.
     ManagerDies,
-    /// A gid is reused.
+    /// A gid is reused, possibly while an unrelated transaction has it on other servers.
     GidReuse,
     /// A slot is created while transactions are prepared, so their branches arrive late.
     LateBranch,

@@ -34,7 +34,7 @@ use faults::FaultKind;
 use history::RowKey;
 use leader::LeaderClient;
 use network::Network;
-use plan::{Plan, Windows};
+use plan::{Gids, Plan, Windows};
 use postgres::SimPostgres;
 use process::Node;
 use properties::monotone::LogWatch;
@@ -90,6 +90,8 @@ pub struct RunConfig {
     pub source_tablets: Option<usize>,
     /// If set, overrides the number of transactions drawn from the seed.
     pub transactions: Option<u64>,
+    /// How the users tie the parts of a transaction together.
+    pub gids: Gids,
     /// Whether the replica has one tablet, as a PostgreSQL replica does. Transactions that write to
     /// different tablets form no span.
     pub has_one_replica_tablet: bool,
@@ -108,6 +110,7 @@ impl RunConfig {
             commit_order: None,
             source_tablets: None,
             transactions: None,
+            gids: Gids::draw(seed),
             has_one_replica_tablet: false,
             tracing: false,
         }
@@ -303,7 +306,12 @@ impl Universe {
             spec,
             target_commits: plan.transactions,
             pause_ms,
-            gids: Arc::default(),
+            // A server that joins has parts in its copy, and untorn waits only so long for others.
+            gids: match config.gids {
+                Gids::Markers if membership_changes => Gids::Equal,
+                gids => gids,
+            },
+            recent_gids: Arc::default(),
             running,
             clock: Arc::new(Mutex::new(HybridTime::MIN)),
             // An aborted transaction's writes may arrive after it was garbage-collected. Only the
@@ -318,6 +326,8 @@ impl Universe {
                 HybridTime::MIN,
                 &opening.effects,
             );
+            // In half of the runs, the servers' clocks start up to a minute apart.
+            let skew_factor = *SimRng::new(config.seed ^ 0x736b_6577).pick(&[1, 1, 10, 150]);
             let servers = (0..plan.source_tablets).map(|number| {
                 let changes = opening.parts.get(&number).into_iter().flatten();
                 let rows = changes.filter_map(|change| {
@@ -325,12 +335,8 @@ impl Universe {
                 });
                 let skew = world.with_rng(|rng| rng.between(0, 400_000)) / plan.clock_micros
                     * plan.clock_micros;
-                Server::new(
-                    &world,
-                    (number, plan.uniform_wal),
-                    skew as i64 - 200_000,
-                    rows.collect(),
-                )
+                let skew = (skew as i64 - 200_000) * skew_factor;
+                Server::new(&world, (number, plan.uniform_wal), skew, rows.collect())
             });
             let servers: Vec<_> = servers.collect();
             if is_enabled(FaultKind::TableAltered) {

@@ -48,6 +48,29 @@ pub struct Plan {
     pub clock_micros: u64,
 }
 
+/// How an application ties the parts of a transaction together.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Gids {
+    /// With PgDog's gids, which are never reused.
+    Unique,
+    /// With the same gid on every server.
+    Equal,
+    /// With gids that only the configured pattern groups.
+    Patterned,
+    /// Some transactions have an unrelated gid on each server, and the others equal ones.
+    Unmatched,
+    /// Some transactions have markers instead, and the others equal gids.
+    Markers,
+}
+
+impl Gids {
+    /// Draws from a separate generator, like the windows.
+    pub fn draw(seed: u64) -> Self {
+        let all = [Self::Unique, Self::Equal, Self::Patterned, Self::Unmatched, Self::Markers];
+        *SimRng::new(seed ^ 0x6769_6473).pick(&all)
+    }
+}
+
 /// Limits on the leader's work in flight. They are drawn from a separate generator, so that they do
 /// not change the rest of a seed's run.
 #[derive(Clone, Copy, Debug)]

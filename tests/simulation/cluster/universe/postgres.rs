@@ -5,8 +5,8 @@ use super::faults::FaultKind;
 use super::history::{ENTRIES, RowKey, Value};
 use super::process::Node;
 use super::server::{
-    Body, Change, Op, Part, Relations, Server, ServerSnapshot, TableDescription, WalRecord,
-    relations,
+    Body, Change, Op, Part, PartMarker, Relations, Server, ServerSnapshot, TableDescription,
+    WalRecord, relations,
 };
 use super::shapes::{self, LAYOUTS};
 use super::stall::Stall;
@@ -57,10 +57,10 @@ fn shape(table: u32, schema: TableSchema) -> TableLayout {
     }
 }
 
-/// Returns the pattern of gids: the transaction's name, `@`, and the branch's server.
+/// Returns the pattern of gids: the transaction's name, `@` or `_`, and the branch's server.
 pub fn gid_pattern() -> GidPattern {
     static PATTERN: LazyLock<GidPattern> =
-        LazyLock::new(|| GidPattern::parse("^(?<txn>.+)@.*$").unwrap());
+        LazyLock::new(|| GidPattern::parse("^(?<txn>.+)[@_][0-9]+$").unwrap());
     PATTERN.clone()
 }
 
@@ -556,6 +556,9 @@ impl SimStream {
                     Message::Begin { final_lsn: end - 4, timestamp, xid: part.xid },
                 )?;
                 self.send_changes(at, &part.changes, 0, first_change_position(end))?;
+                if let Some(marker) = part.marker {
+                    self.send(from, at, marker_message(marker, end))?;
+                }
                 self.send(
                     from,
                     at,
@@ -714,6 +717,15 @@ impl Stream for SimStream {
 /// overlaps no other transaction's.
 fn first_change_position(end: u64) -> u64 {
     end << 16
+}
+
+fn marker_message(PartMarker { id, part, of }: PartMarker, end: u64) -> Message {
+    Message::Message {
+        flags: 1,
+        lsn: end - 8,
+        prefix: "untorn.part".into(),
+        content: format!(r#"{{"id": {id}, "part": {part}, "of": {of}}}"#).into_bytes().into(),
+    }
 }
 
 fn text(text: &str) -> ColumnData {

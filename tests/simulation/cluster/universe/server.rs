@@ -61,6 +61,19 @@ pub struct Part {
     pub changes: Vec<Change>,
     /// Whether the server streams it in blocks before it ends.
     pub streamed: bool,
+    /// The marker that it writes.
+    pub marker: Option<PartMarker>,
+}
+
+/// Says that an ordinary transaction is one of several parts.
+#[derive(Clone, Copy, Debug)]
+pub struct PartMarker {
+    /// The ID of the marked transaction.
+    pub id: u32,
+    /// The part's number, from 1.
+    pub part: usize,
+    /// The number of parts.
+    pub of: usize,
 }
 
 /// A server's description of a table.
@@ -195,7 +208,7 @@ pub struct Server {
     pub name: String,
     /// See [`super::plan::Plan::uniform_wal`].
     uniform_wal: bool,
-    /// The server's clock skew, in microseconds.
+    /// The server's clock skew at the start, in microseconds. It grows by that much every minute.
     pub clock_skew_micros: i64,
     world: World,
     state: Mutex<State>,
@@ -252,9 +265,9 @@ impl Server {
 
     /// Reads the server's clock.
     pub fn now(&self) -> HybridTime {
-        HybridTime::from_micros(
-            self.world.now().micros().saturating_add_signed(self.clock_skew_micros),
-        )
+        let seconds = self.world.elapsed_micros() as i64 / 1_000_000;
+        let skew = self.clock_skew_micros + self.clock_skew_micros * seconds / 60;
+        HybridTime::from_micros(self.world.now().micros().saturating_add_signed(skew))
     }
 
     /// Waits while the server is silent.

@@ -4,13 +4,13 @@ use super::cdc::{self, CdcTablet, WalEntry};
 use super::draft::{self, Draft, OPENING_BALANCE, WorkloadSpec};
 use super::faults::FaultKind;
 use super::history::{ACCOUNTS, History, MARKERS, RowKey, Span, TxnNumber, Value};
+use super::plan::Gids;
 use super::properties::monotone::LogWatch;
-use super::server::{Change, Op, Part, Server};
+use super::server::{Change, Op, Part, PartMarker, Server};
 use super::world::World;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use tokio::time::Instant;
 use untorn_core::record::{HybridTime, Record, SourceTransactionId};
 
 /// The source database.
@@ -37,8 +37,10 @@ pub struct Workload {
     pub target_commits: u64,
     /// The longest pause between two transactions of one user, in milliseconds.
     pub pause_ms: u64,
-    /// Gids that may be reused, and from when.
-    pub gids: Arc<Mutex<BTreeMap<String, Instant>>>,
+    /// How the parts of a transaction are tied together.
+    pub gids: Gids,
+    /// The gids by their numbers, each with the servers on which it is in use.
+    pub recent_gids: Arc<Mutex<BTreeMap<TxnNumber, BTreeSet<usize>>>>,
     /// With a common clock, the transactions that may still commit.
     pub running: Arc<Mutex<BTreeSet<SourceTransactionId>>>,
     /// The largest commit time so far.
@@ -49,9 +51,8 @@ pub struct Workload {
     pub aborts: bool,
 }
 
-/// The minimum interval between two uses of a gid, which a user must observe when the servers'
-/// clocks may differ by half a second.
-const GID_COOLDOWN_MS: u64 = 2_000;
+/// How many of the newest gids may be used again.
+const GIDS_REUSED: usize = 4;
 
 impl Workload {
     fn history(&self) -> MutexGuard<'_, History> {
@@ -116,6 +117,7 @@ impl Workload {
             xid: 0,
             changes: changes.to_vec(),
             streamed: self.world.with_rng(|rng| rng.happens(0.1)),
+            marker: None,
         };
         let one_phase = draft.parts.len() == 1 && self.world.with_rng(|rng| rng.happens(0.8));
         if let Some((server, changes)) = draft.parts.iter().next().filter(|_| one_phase) {
@@ -125,11 +127,23 @@ impl Workload {
             self.history().unlock(&draft.locks);
             return;
         }
-        let name = self.gid(number);
-        let gid = |server: usize| format!("{name}@{server}");
         let mut order: Vec<usize> = draft.parts.keys().copied().collect();
-        if self.world.is_active(FaultKind::GidReuse) && self.world.with_rng(|rng| rng.happens(0.05))
-        {
+        let sometimes = |gids| self.gids == gids && self.world.with_rng(|rng| rng.happens(0.3));
+        // The first copy could contain a part, and untorn waits only so long for the others.
+        if sometimes(Gids::Markers) && self.watch.lock().unwrap().has_safe_time() {
+            return self.marked(servers, draft).await;
+        }
+
+        let is_unmatched = sometimes(Gids::Unmatched);
+        let reuses = self.gids != Gids::Unique && self.world.is_active(FaultKind::GidReuse);
+        let name = if reuses { self.take_gid(number, &order) } else { number };
+        let gid = |server: usize| match self.gids {
+            _ if is_unmatched => format!("r{number}-{server}"),
+            Gids::Unique => format!("__pgdog_2pc_{name}_{server}"),
+            Gids::Patterned => format!("g{name}@{server}"),
+            Gids::Equal | Gids::Unmatched | Gids::Markers => format!("g{name}"),
+        };
+        if reuses && self.world.with_rng(|rng| rng.happens(0.05)) {
             self.fail_first(&servers[order[0]], &gid(order[0])).await;
         }
         for server in &order {
@@ -178,10 +192,32 @@ impl Workload {
             }
         }
         self.history().unlock(&draft.locks);
-        self.gids
-            .lock()
-            .unwrap()
-            .insert(name, Instant::now() + Duration::from_millis(GID_COOLDOWN_MS));
+        if let Some(in_use) = self.recent_gids.lock().unwrap().get_mut(&name) {
+            in_use.retain(|server| !order.contains(server));
+        }
+    }
+
+    /// Commits each part on its own, with a marker. Some parts are very late.
+    async fn marked(&self, servers: &[Arc<Server>], draft: Draft) {
+        let id = draft.number;
+        let mut parts: Vec<_> = draft.parts.iter().collect();
+        if self.world.with_rng(|rng| rng.happens(0.5)) {
+            parts.reverse();
+        }
+        for (index, (server, changes)) in parts.iter().enumerate() {
+            if index > 0 && self.world.should_inject(FaultKind::ManagerDies, 0.1) {
+                self.world.sleep_ms(2_000, 30_000).await;
+            }
+            self.world.sleep_ms(1, 200).await;
+            let marker = Some(PartMarker { id, part: index + 1, of: parts.len() });
+            let part = Part { changes: changes.to_vec(), marker, ..Part::default() };
+            let position = servers[**server].commit(part);
+            self.add_span(id, **server, position, Some(position));
+        }
+        self.world.reached("a transaction has markers");
+        self.record_commit(&draft, HybridTime::MIN);
+        self.record_homes(&draft);
+        self.history().unlock(&draft.locks);
     }
 
     /// Makes a first attempt with the same gid, which fails and is rolled back.
@@ -189,30 +225,30 @@ impl Workload {
         let number = self.history().begin();
         let key = (MARKERS, format!("{number}.failed"));
         let op = Op::Insert([number.to_string(), "1".into()]);
-        let part = Part { xid: 0, changes: vec![Change { key, op }], streamed: false };
+        let part = Part { changes: vec![Change { key, op }], ..Part::default() };
         server.prepare(gid, part);
         self.world.sleep_ms(1, 100).await;
         server.rollback_prepared(gid);
         self.world.sleep_ms(1, 100).await;
     }
 
-    fn gid(&self, number: TxnNumber) -> String {
-        if self.world.is_active(FaultKind::GidReuse) {
-            let now = Instant::now();
-            let mut gids = self.gids.lock().unwrap();
-            let reusable: Vec<String> = gids
-                .iter()
-                .filter(|(_, reusable_at)| **reusable_at <= now)
-                .map(|(gid, _)| gid.clone())
-                .collect();
-            if !reusable.is_empty() && self.world.with_rng(|rng| rng.happens(0.5)) {
-                let gid = self.world.with_rng(|rng| rng.pick(&reusable).clone());
-                gids.remove(&gid);
-                self.world.count_fault(FaultKind::GidReuse);
-                return gid;
+    /// Chooses the number of a gid for these servers. It may have just been used on them, or be in
+    /// use on others.
+    fn take_gid(&self, number: TxnNumber, servers: &[usize]) -> TxnNumber {
+        let mut gids = self.recent_gids.lock().unwrap();
+        let mut free = Vec::new();
+        for (gid, in_use) in gids.iter().rev().take(GIDS_REUSED) {
+            if !servers.iter().any(|server| in_use.contains(server)) {
+                free.push(*gid);
             }
         }
-        format!("g{number}")
+        let mut gid = number;
+        if !free.is_empty() && self.world.with_rng(|rng| rng.happens(0.5)) {
+            gid = self.world.with_rng(|rng| *rng.pick(&free));
+            self.world.count_fault(FaultKind::GidReuse);
+        }
+        gids.entry(gid).or_default().extend(servers);
+        gid
     }
 
     fn add_span(&self, number: TxnNumber, server: usize, from: u64, to: Option<u64>) {

@@ -4,7 +4,6 @@
 use super::log::LogKind::{Etcd, Kafka, ObjectStore, Postgres, Sled, Sqlite};
 use super::{ConfigFile, ReplicaKind, SourceKind, Staging};
 use crate::config::keys::Condition;
-use crate::config::replica::CommitOrderConfig;
 
 const fn condition(text: &'static str, holds: fn(&ConfigFile) -> bool) -> Condition {
     Condition { text, holds }
@@ -47,10 +46,6 @@ pub(super) const REMOTE_REPLICA: Condition =
     condition(r#"`replica.kind = "grpc"` or `"postgres"`"#, |file| {
         file.replica.kind != ReplicaKind::Embedded || file.replica.servers.is_empty()
     });
-
-pub(super) const ATOMIC_RELEASE: Condition = condition(r#"`replica.release = "atomic"`"#, |file| {
-    file.replica.release == CommitOrderConfig::Atomic
-});
 
 /// Following the schema includes creating missing tables and columns.
 pub(super) const MANUAL_SCHEMA: Condition =

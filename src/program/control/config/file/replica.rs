@@ -1,9 +1,9 @@
 //! The keys of `[replica]`, `[local]` and `[way_back]`.
 
 use super::conditions::{
-    ATOMIC_RELEASE, CITUS_OR_SEVERAL_SERVERS, DISTRIBUTED, DISTRIBUTED_SOURCES,
-    DISTRIBUTION_COLUMN, EMBEDDED_REPLICA, FOLLOWING, GRPC_REPLICA, MANUAL_SCHEMA, NOT_DISTRIBUTED,
-    ONE_SOURCE, POSTGRES_REPLICA, POSTGRES_SOURCE, REMOTE_REPLICA, SCHEMA_PER_SOURCE, SHARED_KEYS,
+    CITUS_OR_SEVERAL_SERVERS, DISTRIBUTED, DISTRIBUTED_SOURCES, DISTRIBUTION_COLUMN,
+    EMBEDDED_REPLICA, FOLLOWING, GRPC_REPLICA, MANUAL_SCHEMA, NOT_DISTRIBUTED, ONE_SOURCE,
+    POSTGRES_REPLICA, POSTGRES_SOURCE, REMOTE_REPLICA, SCHEMA_PER_SOURCE, SHARED_KEYS,
     STAGED_ON_ONE_SERVER,
 };
 use super::listeners::ClientTls;
@@ -37,8 +37,9 @@ sections! {
         /// `ordered`: readers see a consistent cut of PostgreSQL sources; `atomic`: transactions
         /// are atomic but unordered
         pub release: CommitOrderConfig = CommitOrderConfig::Ordered,
-        /// Timeout for the parts of a marked transaction; set it if applications write markers
-        #[key(requires = ATOMIC_RELEASE, requires = POSTGRES_SOURCE)]
+        /// When a missing part of a marked transaction is reported; if set, the first copy waits
+        /// this long for such parts
+        #[key(requires = POSTGRES_SOURCE)]
         #[key(otherwise = "10s", example = "10s")]
         pub parts_within: Option<Duration>,
         /// Whether readers stay at the last consistent point while a copy is needed to reach the

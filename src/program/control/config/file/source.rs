@@ -21,12 +21,20 @@ sections! {
         #[key(otherwise = "known coordinators' patterns, else the entire gid")]
         #[key(requires = POSTGRES_SOURCE, example = r"^(?<txn>.+)_\d+$")]
         pub gid_pattern: Option<String>,
+        /// Whether a gid that no other server has is a whole transaction; if not, such transactions
+        /// appear together when they overlap
+        #[key(requires = POSTGRES_SOURCE)]
+        pub independent_gids: bool,
+        /// Whether all uses of a gid involve the same servers; if not, they appear together when
+        /// they overlap
+        #[key(requires = POSTGRES_SOURCE)]
+        pub gids_reused_in_order: bool,
         /// Minimum time between two discovery rounds, which a two-phase transaction waits for
         #[key(requires = POSTGRES_SOURCE, otherwise = "2ms for each server", example = "10ms")]
         pub discovery_interval: Option<Duration>,
-        /// Maximum difference between the servers' clocks
-        #[key(requires = POSTGRES_SOURCE)]
-        pub clock_skew: Duration = Duration::from_millis(500),
+        /// Has no effect, because untorn does not rely on the servers' clocks
+        #[key(requires = POSTGRES_SOURCE, otherwise = "none", example = "500ms")]
+        pub clock_skew: Option<Duration>,
         /// Published tables to replicate, as `schema.table` with `*` wildcards. Quote schema names
         /// containing dots: `"my.app".table`
         #[key(requires = POSTGRES_SOURCE, otherwise = "all", example = "public.*")]

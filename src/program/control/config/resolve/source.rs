@@ -12,6 +12,7 @@ use crate::config::source::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::access::Secret;
+use untorn_core::coordinator::GidRules;
 use untorn_core::limits::STREAMS_MAX;
 use untorn_source::cdc::KeyFormat;
 use untorn_source::postgres::{Pattern, TableRules};
@@ -43,7 +44,10 @@ impl Resolver<'_> {
                 self.check_shared_servers();
                 SourceConfig::Postgres(PostgresSourceConfig {
                     gid_pattern: section.gid_pattern.clone(),
-                    clock_skew: section.clock_skew,
+                    gids: GidRules {
+                        are_independent: section.independent_gids,
+                        are_reused_in_order: section.gids_reused_in_order,
+                    },
                     copy_rate: section.copy_rate.map(|rate| rate.0),
                     copy_parallel: section.copy_parallel.0,
                     discovery_interval: section.discovery_interval,

@@ -199,7 +199,6 @@ impl ApplierView {
         } else {
             self.inspector.source_warnings()
         };
-        warnings.extend(self.inspector.ignored_markers());
         warnings.extend(self.inspector.sequence_warning());
         let checks = self.inspector.table_checks();
         warnings.extend(checks.schema_warning);
@@ -242,6 +241,7 @@ impl ApplierView {
 fn logged_problems(snapshot: &CoordinatorSnapshot) -> Vec<Problem> {
     let mut problems = remedies::partially_visible(&snapshot.incidents);
     problems.extend(snapshot.removal_problems.iter().cloned());
+    problems.extend(snapshot.stalled.iter().cloned());
 
     let any_stream = snapshot.streams.first().map_or("NAME", |stream| &stream.name);
     for transaction in &snapshot.skipped {

@@ -40,6 +40,8 @@ pub(super) struct CoordinatorSnapshot {
     /// Unfinished removals of source servers, and copies that wait for the operator's permission.
     pub(super) removal_problems: Vec<Problem>,
     pub(super) removal_warnings: Vec<String>,
+    /// Transactions that have waited long for their other parts.
+    pub(super) stalled: Vec<Problem>,
 }
 
 impl CoordinatorSnapshot {
@@ -73,6 +75,7 @@ impl CoordinatorSnapshot {
             ended_hold: ended_hold(coordinator, now),
             removal_problems: coordinator.removal_problems(),
             removal_warnings: coordinator.removal_warnings(),
+            stalled: coordinator.stalled(now),
         }
     }
 }
@@ -86,6 +89,7 @@ fn current_hold(coordinator: &Coordinator, now: HybridTime) -> Option<HoldStatus
         Awaited::Server(name) => format!("server {name}"),
         Awaited::Table(name) => format!("table {name}"),
         Awaited::Schema => "the schema".to_owned(),
+        Awaited::Parts => "the other parts of a backlog's transactions".to_owned(),
     });
     Some(HoldStatus {
         seconds: holds.since.seconds_behind(now),

@@ -5,7 +5,7 @@
 //! ([`crate::coordinator::State`]). An item's meaning must depend only on that state: not on a
 //! clock, and not on the process that applies it.
 
-use super::{CdcItem, HoldItem, IncidentItem, LocalItem, PartNote, RemovalItem, Report};
+use super::{CdcItem, GuessItem, HoldItem, IncidentItem, LocalItem, PartNote, RemovalItem, Report};
 use crate::coordinator::released::ReleasedItem;
 use crate::coordinator::tables::{PublishedTable, TableItem};
 use crate::record::codec::{self, CodecError};
@@ -17,6 +17,9 @@ use serde::{Deserialize, Serialize};
 
 /// The version byte of entries. Increase it when an older build could misread what is written.
 pub const FORMAT_VERSION: u8 = 4;
+
+/// A difference between clocks that is so large that their times prove nothing.
+pub const CLOCKS_UNRELATED: u64 = u64::MAX;
 
 /// How a transaction ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, Serialize, Deserialize)]
@@ -100,7 +103,8 @@ pub enum Item {
     Opened {
         epoch: Epoch,
         owner: String,
-        /// The maximum difference between the source servers' clocks, from this item on.
+        /// Always [`CLOCKS_UNRELATED`], except in entries of untorn 0.5 and earlier. Their replay
+        /// needs the difference that they assumed between the source servers' clocks.
         clock_skew_micros: u64,
     },
     /// The first item of a log: sets how transactions are decided.
@@ -268,6 +272,8 @@ pub enum Item {
     Tables(TableItem),
     /// Replaces the note of a stream's part of a table.
     PartNoted { stream: SourceTabletId, table: String, note: PartNote },
+    /// An item about transactions whose parts can only be guessed.
+    Guess(GuessItem),
 }
 
 /// Identifies a joint commit: what the servers of one replica tablet commit together. Never reused.

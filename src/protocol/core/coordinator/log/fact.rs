@@ -28,8 +28,19 @@ pub enum Involvement {
     /// Only the stream that carries the record.
     OnlyThisStream,
     /// Determined by discovery: every server that had prepared a branch when the first COMMIT
-    /// PREPARED was seen.
+    /// PREPARED was seen. The gid identifies one transaction.
     Discovered,
+    /// Determined by discovery too, but other transactions may have the same gid, and other
+    /// branches may have another one.
+    Guessed,
+}
+
+impl Involvement {
+    /// Whether the record belongs to a two-phase commit of PostgreSQL servers.
+    #[must_use]
+    pub fn is_two_phase(&self) -> bool {
+        matches!(self, Self::Discovered | Self::Guessed)
+    }
 }
 
 /// One fact about one stream. A stream's facts are reported in stream order, and may repeat earlier
@@ -150,8 +161,8 @@ pub struct ApplyingFact {
     pub records: Option<u64>,
     /// When the branch was prepared (PostgreSQL), otherwise zero.
     pub prepared_at: HybridTime,
-    /// The name under which the source will end the branch (a full gid), if it differs from the
-    /// transaction's ID.
+    /// The name under which the source will end the branch (a full gid), if a pattern has taken
+    /// the transaction's ID from it.
     pub label: Option<String>,
 }
 

@@ -14,6 +14,9 @@ pub enum Awaited {
     Table(String),
     /// The sources' new definitions, until the replica can apply them.
     Schema,
+    /// The other parts of the transactions that were decided without proof, because memory was
+    /// full.
+    Parts,
 }
 
 /// A log item about a hold: a period during which the leader keeps deciding, but readers stay at

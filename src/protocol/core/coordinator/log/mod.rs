@@ -4,6 +4,7 @@
 mod cdc;
 mod entry;
 mod fact;
+mod guess;
 mod hold;
 mod incident;
 mod local;
@@ -11,10 +12,11 @@ mod part;
 
 pub use cdc::{Adoption, CdcItem, Dispute};
 pub use entry::{
-    CommitOrder, CopyState, Entry, FORMAT_VERSION, Fence, Item, JointCommitId, MappedTablet,
-    Outcome, TabletMap,
+    CLOCKS_UNRELATED, CommitOrder, CopyState, Entry, FORMAT_VERSION, Fence, Item, JointCommitId,
+    MappedTablet, Outcome, TabletMap,
 };
 pub use fact::{ApplyingFact, Fact, InvolvedStream, Involvement, Report};
+pub use guess::{GidRules, GuessItem};
 pub use hold::{Awaited, HoldItem, RemovalItem};
 pub use incident::IncidentItem;
 pub use local::LocalItem;

@@ -5,7 +5,7 @@
 //! code that hides the table or requests its copy.
 
 use super::recopying::{RecopiedTables, RecopyError};
-use crate::coordinator::log::{Awaited, CommitOrder, Fact, HoldItem, Involvement, Item, Report};
+use crate::coordinator::log::{Awaited, CommitOrder, Fact, HoldItem, Item, Report};
 use crate::coordinator::{Coordinator, Promise};
 use crate::record::{Epoch, HybridTime};
 
@@ -15,11 +15,9 @@ impl Coordinator {
     pub(crate) fn hold_for_joining(&mut self, now: HybridTime, report: &Report) {
         let joining = self.state().live_streams().filter(|record| record.joining.is_some());
         let names: Vec<_> = joining.map(|record| record.name.clone()).collect();
-        let spans_servers = |fact: &Fact| {
-            matches!(
-                fact,
-                Fact::Commit { involved: Involvement::Discovered, .. } | Fact::Marked { .. }
-            )
+        let spans_servers = |fact: &Fact| match fact {
+            Fact::Commit { involved, .. } => involved.is_two_phase(),
+            _ => matches!(fact, Fact::Marked { .. }),
         };
         if !names.is_empty() && report.facts.iter().any(spans_servers) {
             for name in names {
@@ -43,10 +41,12 @@ impl Coordinator {
         let is_active = hold.is_some() || !state.parts.holds.awaited.is_empty();
         let is_unwanted = !self.settings.holds
             && hold.is_some_and(|hold| !hold.is_rebuild)
-            && !state.awaits_alteration();
+            && !state.awaits_alteration()
+            && state.commits.guesses.forced.is_none();
 
-        // `Awaited::Schema` sorts last, so it is first only if nothing else is awaited.
-        let first = state.still_awaited().next();
+        // `Awaited::Schema` is first only if nothing else is awaited.
+        let other = state.still_awaited().find(|awaited| **awaited != Awaited::Schema);
+        let first = other.or_else(|| state.still_awaited().next());
         let awaits_schema = first == Some(&Awaited::Schema) && !state.is_drop_undecided();
         if awaits_schema {
             // The time limit for the schema runs only while nothing else is awaited.

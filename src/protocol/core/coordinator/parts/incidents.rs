@@ -86,8 +86,12 @@ impl Coordinator {
         self.log.promise(())
     }
 
-    /// Accepts the partially visible transaction `name`, and returns whether there is one.
+    /// Accepts that the transaction `name` is or becomes visible without one of its parts. Returns
+    /// whether there is such a transaction.
     pub fn handle_accept_partial(&mut self, now: HybridTime, name: &str) -> Promise<bool> {
+        if self.skip_missing_parts(now, name) {
+            return self.log.promise(true);
+        }
         if self.state().commits.incidents.partials().all(|(partial, _)| partial != name) {
             // Nothing was logged, so the response need not wait for entries in flight.
             return Promise { after: self.durable(), value: false };

@@ -13,7 +13,8 @@ use crate::coordinator::log::{Adoption, JointCommitId, PartNote};
 use crate::coordinator::parts::state::{Absence, Holds, Removals, TableIncidents};
 use crate::coordinator::tables::{ColumnHistory, Mappings, Scope, SourceTable};
 use crate::coordinator::transactions::state::{
-    Disputes, Generation, Incidents, LocalState, Markers, OpenBranchName, PartialTransactions, Span,
+    Disputes, Generation, Guess, Guesses, Incidents, LocalState, Markers, OpenBranchName,
+    PartialTransactions, Span,
 };
 use crate::planted::{Bug, planted};
 use crate::record::codec::{self, CodecError};
@@ -26,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The version byte of the newest snapshot format.
-pub const SNAPSHOT_VERSION: u8 = 15;
+pub const SNAPSHOT_VERSION: u8 = 16;
 
 /// Values by stream and table name.
 type BySource<T> = BTreeMap<SourceTabletId, BTreeMap<String, T>>;
@@ -127,6 +128,14 @@ struct Version14<'a> {
 struct Version15<'a> {
     base: Version14<'a>,
     scopes: BySource<Arc<Scope>>,
+}
+
+/// Adds the guesses about gids.
+#[derive(Serialize, Deserialize)]
+struct Version16<'a> {
+    base: Version15<'a>,
+    guesses: Cow<'a, Guesses>,
+    by_transaction: BTreeMap<TransactionId, Cow<'a, Guess>>,
 }
 
 impl<'a> Version8<'a> {
@@ -285,6 +294,26 @@ impl<'a> Version15<'a> {
     }
 }
 
+impl<'a> Version16<'a> {
+    fn of(state: &'a State) -> Self {
+        let guessed = state.commits.transactions.guesses();
+        Self {
+            base: Version15::of(state),
+            guesses: Cow::Borrowed(&state.commits.guesses),
+            by_transaction: guessed.map(|(id, guess)| (id, Cow::Borrowed(guess))).collect(),
+        }
+    }
+
+    fn into_state(self) -> State {
+        let mut state = self.base.into_state();
+        state.commits.guesses = self.guesses.into_owned();
+        for (id, guess) in self.by_transaction {
+            state.commits.transactions.set_guess(id, guess.into_owned());
+        }
+        state
+    }
+}
+
 impl State {
     /// Restores the state from a snapshot.
     ///
@@ -301,7 +330,8 @@ impl State {
             Some(12) => codec::decode::<Version12<'_>>(12, bytes)?.into_state(),
             Some(13) => codec::decode::<Version13<'_>>(13, bytes)?.into_state(),
             Some(14) => codec::decode::<Version14<'_>>(14, bytes)?.into_state(),
-            _ => codec::decode::<Version15<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
+            Some(15) => codec::decode::<Version15<'_>>(15, bytes)?.into_state(),
+            _ => codec::decode::<Version16<'_>>(SNAPSHOT_VERSION, bytes)?.into_state(),
         };
         if planted(Bug::SnapshotWithoutUndecided) {
             for stream in &mut state.commits.streams {
@@ -333,7 +363,7 @@ impl State {
 
     /// Encodes the state in the newest format.
     pub(crate) fn snapshot(&self) -> Result<Vec<u8>, CodecError> {
-        codec::encode(SNAPSHOT_VERSION, &Version15::of(self))
+        codec::encode(SNAPSHOT_VERSION, &Version16::of(self))
     }
 }
 
@@ -341,7 +371,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::coordinator::log::{
-        Awaited, CdcItem, HoldItem, IncidentItem, Item, KeptKeys, LocalItem,
+        Awaited, CdcItem, GidRules, GuessItem, HoldItem, IncidentItem, Item, KeptKeys, LocalItem,
     };
     use crate::coordinator::tables::{
         Alteration, Attribute, DropNote, Fill, MappedColumn, MigrationWindow, Step, TableItem,
@@ -357,9 +387,9 @@ mod tests {
     const STREAM: SourceTabletId = SourceTabletId(0);
     const POSITION: LogPosition = LogPosition(5);
 
-    /// The snapshots of [`state_of`] versions 8 to 15. Existing logs contain these formats, so the
+    /// The snapshots of [`state_of`] versions 8 to 16. Existing logs contain these formats, so the
     /// bytes must never change.
-    const GOLDEN: [&str; 8] = [
+    const GOLDEN: [&str; 9] = [
         "08db8f1e44000000050400000100016100000000000000000001000000000000000000000000000003000000\
          000000000001010203010006070100010761626f7274656400090a8080a0cb980101000101740173010b0c",
         "09f5ac2970000000050400000100016100000000000000000001000000000000000000000000000003000000\
@@ -408,6 +438,17 @@ mod tests {
          7401070201000151017301120103050101020108012801a20301010161019a0101ab01013203010217010201\
          05636c6173730107ab010103010506010c0109010102010a03373631010a0135010501001000010103312d37\
          010103332e340116010a01060104170104070102090108",
+        "109dedeb13000000050400000100016100000000000000000001000000000000000000000000000003000105\
+         0801ffffffff0f160101016101620175000001036123320162010162010004010161000001016e0173017600\
+         0100010161011e000000000000000000000001010203010006070100010761626f7274656400090a8080a0cb\
+         980100010b0c00000000000000010001056368696c64016100000107736b6970706564000001010101016d02\
+         01010d000e0f01016d0100010d01010100000000000000000000051201101112000001131415000100017200\
+         01020171067365636f6e64010101740401040000000000000101740162000001017501750000010361233201\
+         62010162010004010161000001016e01730176000100010161011e0000000000050100010175171800000138\
+         00000138011d3801000101017801320178013401010001751f20010101010170056669727374000001000101\
+         7401070201000151017301120103050101020108012801a20301010161019a0101ab01013203010217010201\
+         05636c6173730107ab010103010506010c0109010102010a03373631010a0135010501001000010103312d37\
+         010103332e340116010a0106010417010407010209010801000105010000",
     ];
 
     fn time(time: u64) -> HybridTime {
@@ -432,7 +473,7 @@ mod tests {
     type Change = fn(&mut State);
 
     /// Changes that each set one field, with the version that introduced the field.
-    const CHANGES: [(u8, Change); 18] = [
+    const CHANGES: [(u8, Change); 20] = [
         (8, |state| {
             let joint_commit = JointCommitId { epoch: Epoch(2), number: 3 };
             state.commits.joint_commits.insert(ReplicaTabletId(1), joint_commit);
@@ -528,6 +569,11 @@ mod tests {
             state.commits.incidents.record_partial("q".into(), "second".into());
         }),
         (15, |state| set_scope(state, FULL_SCOPE)),
+        (16, |state| {
+            let rules = GidRules { are_independent: true, are_reused_in_order: false };
+            state.apply(&Item::Guess(GuessItem::Rules(rules)));
+        }),
+        (16, |state| state.apply(&Item::Guess(GuessItem::Forced))),
     ];
 
     fn with_one_stream() -> State {
@@ -580,7 +626,7 @@ mod tests {
     fn other_versions_and_positions_are_rejected() {
         let restore = |version| State::restore(POSITION, &codec::encode(version, &()).unwrap());
         assert_eq!(restore(7), Err(CodecError::Older { found: 7, oldest: 8 }));
-        assert_eq!(restore(16), Err(CodecError::Newer { found: 16, known: 15 }));
+        assert_eq!(restore(17), Err(CodecError::Newer { found: 17, known: 16 }));
         let bytes = with_one_stream().snapshot().unwrap();
         assert!(matches!(State::restore(POSITION.next(), &bytes), Err(CodecError::Damaged(_))));
     }

@@ -7,21 +7,19 @@
 //!
 //! Later transactions provide that evidence. Suppose that T committed on server A before U was
 //! prepared there, and that U has committed on server B. All branches are prepared before any
-//! commits, so a branch of T on B precedes U's commit in B's stream. In case U is really two
-//! transactions with one gid, the servers' clocks must confirm the order.
+//! commits, so a branch of T on B precedes U's commit in B's stream.
 //!
-//! Two servers that share no transactions give no such evidence. So once memory is full, their
-//! clocks alone decide, with a margin. That assumes nothing new: a branch that was prepared later
-//! than a commit by those clocks belongs to another use of its gid anyway (`state/uses.rs`).
+//! That takes U for one transaction. If its gid may not be unique, it therefore counts only while
+//! no gid is seen to be reused, and the servers' clocks do not contradict the order. Without
+//! evidence, transactions wait until memory is full, and are then decided under a hold
+//! (`stalls.rs`).
 
 use super::staging_limit::Pause;
-use super::state::{CommitState, Round, StartPhase, Transaction};
+use super::state::{Branch, CommitState, Round, StartPhase, Transaction};
 use crate::coordinator::Coordinator;
 use crate::coordinator::log::Item;
 use crate::coordinator::transactions::state::Span;
-use crate::limits::CLOCKS_ALONE_MARGIN_MICROS;
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
-use std::time::Duration;
 
 /// What the transactions in memory show about one stream.
 #[derive(Clone)]
@@ -31,25 +29,20 @@ pub(super) struct Progress {
     follows: Vec<OpId>,
     /// The latest time that the stream has carried, by its server's clock.
     time: HybridTime,
-    /// The position and time of its last branch. Unlike `time`, this recovers from a clock that has
-    /// jumped.
-    last: (OpId, HybridTime),
+    /// Whether `follows` relies on a gid that may not be unique.
+    is_guessed: bool,
     /// How many of its branches are in memory.
     branches: usize,
     /// How many of those branches are undecided.
-    undecided: usize,
+    pub(super) undecided: usize,
 }
 
 /// Returns the progress of every stream, indexed by its ID.
 fn progress(state: &CommitState) -> Vec<Progress> {
     let follows = vec![OpId::ZERO; state.streams.len()];
-    let none = Progress {
-        follows,
-        time: HybridTime::MIN,
-        last: (OpId::ZERO, HybridTime::MIN),
-        branches: 0,
-        undecided: 0,
-    };
+    let none =
+        Progress { follows, time: HybridTime::MIN, is_guessed: false, branches: 0, undecided: 0 };
+    let may_confuse_uses = state.may_confuse_uses();
     let mut all = vec![none; state.streams.len()];
     for transaction @ Transaction { branches, commit, decision, .. } in state.transactions.iter() {
         for branch in branches {
@@ -67,12 +60,11 @@ fn progress(state: &CommitState) -> Vec<Progress> {
                 _ => branch.prepared_at,
             };
             progress.time = progress.time.max(time);
-            if time > HybridTime::MIN {
-                progress.last = progress.last.max((branch.opened, time));
-            }
-            if !branch.ended || commit.is_none() {
+            let is_guessed = transaction.guess.is_some();
+            if !branch.ended || commit.is_none() || is_guessed && may_confuse_uses {
                 continue;
             }
+            progress.is_guessed |= is_guessed;
 
             // This branch has committed, so the stream follows every PREPARE of its transaction.
             // Not all positions show that: a PREPARE from before the slot arrives at the position
@@ -95,37 +87,23 @@ fn behind(state: &CommitState, round: &Round) -> impl Iterator<Item = SourceTabl
 }
 
 impl Progress {
-    /// Whether the clocks show that this stream is more than `after` past another server's commit,
-    /// allowing for clock skew and a safety margin.
-    pub(super) fn is_well_past(
-        &self,
-        commit: HybridTime,
-        after: Duration,
-        state: &CommitState,
-    ) -> bool {
-        let (_, time) = self.last;
-        let ahead = time.micros().saturating_sub(commit.micros());
-        let uncertainty = state.clock_skew_micros.saturating_add(CLOCKS_ALONE_MARGIN_MICROS);
-        Duration::from_micros(ahead.saturating_sub(uncertainty)) > after
-    }
-
     /// Whether this stream has carried its branch of a committed transaction, if there is one.
-    fn has_passed(
-        &self,
-        stream: SourceTabletId,
-        transaction: &Transaction,
-        state: &CommitState,
-    ) -> bool {
-        let is_later = transaction.commit.as_ref().is_some_and(|commit| {
-            self.time.micros() > commit.time.micros().saturating_add(state.clock_skew_micros)
-        });
+    fn has_passed(&self, stream: SourceTabletId, transaction: &Transaction) -> bool {
+        let is_plausible = !self.is_guessed
+            || transaction.commit.as_ref().is_some_and(|commit| self.time > commit.time);
 
-        // Either the transaction has committed in this very stream, or this stream follows a
-        // position after its commit on another server (T and U in the module documentation).
-        transaction.branches.iter().filter(|branch| branch.ended).any(|branch| {
+        // Either the branch has committed in this very stream, or this stream follows a position
+        // after its commit on another server (T and U in the module documentation).
+        let follows = |branch: &Branch| {
             branch.stream == stream
-                || is_later && branch.last_position < self.follows[branch.stream.0 as usize]
-        })
+                || is_plausible && branch.last_position < self.follows[branch.stream.0 as usize]
+        };
+        let mut branches = transaction.branches.iter();
+        if !transaction.is_guessed() {
+            return branches.any(|branch| branch.ended && follows(branch));
+        }
+        // Each branch may really belong to another transaction, and each outcome is needed.
+        branches.all(|branch| if branch.ended { follows(branch) } else { branch.stream != stream })
     }
 }
 
@@ -133,8 +111,6 @@ impl Progress {
 struct Backlog<'a> {
     state: &'a CommitState,
     progress: &'a [Progress],
-    /// Whether memory is full, so that the clocks alone count as proof.
-    is_full: bool,
 }
 
 impl<'a> Backlog<'a> {
@@ -148,7 +124,7 @@ impl<'a> Backlog<'a> {
         for round in &state.discovery.rounds {
             for &id in &round.waiting {
                 let Some(transaction) = state.transactions.undiscovered(id) else { continue };
-                if behind(state, round).all(|stream| self.has_passed(stream, transaction)) {
+                if self.is_discovered(round, transaction) {
                     discovered.push(id);
                 } else if oldest
                     .is_none_or(|(_, oldest)| commit_time(transaction) < commit_time(oldest))
@@ -157,7 +133,25 @@ impl<'a> Backlog<'a> {
                 }
             }
         }
+        // A guessed transaction is listed once for each commit.
+        discovered.sort_unstable();
+        discovered.dedup();
         (discovered, oldest)
+    }
+
+    fn is_discovered(&self, round: &Round, transaction: &Transaction) -> bool {
+        if !transaction.is_guessed() {
+            return behind(self.state, round).all(|stream| self.has_passed(stream, transaction));
+        }
+
+        // Its other commits may wait for later rounds, so passing this one is not enough.
+        let has_passed = |stream| {
+            self.has_passed(stream, transaction)
+                || self.state.discovery.has_proved(transaction, stream, self.state.head(stream))
+        };
+        transaction.branches.iter().all(|branch| branch.ended)
+            && !self.state.is_ambiguous(transaction)
+            && self.state.counted_streams().all(has_passed)
     }
 
     /// Pauses the streams that have passed the oldest undiscovered transaction, and are ahead of
@@ -178,12 +172,7 @@ impl<'a> Backlog<'a> {
 
     /// Whether a stream can bring no further branch of a committed transaction.
     fn has_passed(&self, stream: SourceTabletId, transaction: &Transaction) -> bool {
-        let progress = self.progress(stream);
-        if progress.has_passed(stream, transaction, self.state) {
-            return true;
-        }
-        let Some(commit) = &transaction.commit else { return false };
-        self.is_full && progress.is_well_past(commit.time, Duration::ZERO, self.state)
+        self.progress(stream).has_passed(stream, transaction)
     }
 
     /// Chooses the stream that must keep running for the oldest undiscovered transaction.
@@ -209,16 +198,24 @@ impl Coordinator {
     pub(crate) fn scan_backlog(&mut self, now: HybridTime) {
         let state = self.commits();
         let has_waits = !state.discovery.rounds.is_empty() || state.markers.oldest_open().is_some();
-        if state.start != StartPhase::Complete || !has_waits {
-            return;
-        }
-
-        let progress = progress(state);
         let is_full = self.backpressure.is_full(state.transactions.len());
-        self.backpressure.scan.ahead = self.discover_in_backlog(now, &progress, is_full);
-        if is_full {
-            self.backpressure.scan.may_have_part = self.abandon_parts_in_backlog(now, &progress);
+        if state.start == StartPhase::Complete && has_waits {
+            let progress = progress(state);
+            self.backpressure.scan.ahead = self.discover_in_backlog(now, &progress);
+            if is_full {
+                self.backpressure.scan.may_have_part = self.streams_with_part(&progress);
+            }
         }
+        if is_full {
+            self.settle_searching(now, usize::MAX);
+            self.force_if_full(now);
+        }
+    }
+
+    /// Returns how many transactions in memory one stream may account for. Backpressure ends at
+    /// half the limit, and each stream gets an equal share of that half.
+    pub(super) fn memory_share(&self) -> usize {
+        self.settings.max_transactions / self.commits().live_streams().count().max(1) / 2
     }
 
     /// Completes discovery as far as the streams allow, and finds those that may pause for the
@@ -231,7 +228,7 @@ impl Coordinator {
         {
             return None;
         }
-        let backlog = Backlog { state, progress: &progress(state), is_full: false };
+        let backlog = Backlog { state, progress: &progress(state) };
         let (discovered, oldest) = backlog.discover();
         let pause = oldest.and_then(|(round, oldest)| backlog.pause_for(round, oldest));
         for id in discovered {
@@ -252,17 +249,15 @@ impl Coordinator {
         &mut self,
         now: HybridTime,
         progress: &[Progress],
-        is_full: bool,
     ) -> Vec<SourceTabletId> {
         let state = self.commits();
         if state.discovery.rounds.is_empty() {
             return Vec::new();
         }
-        let backlog = Backlog { state, progress, is_full };
+        let backlog = Backlog { state, progress };
         let (discovered, oldest) = backlog.discover();
 
-        // Backpressure ends at half the limit. Each stream gets an equal share of that half.
-        let share = self.settings.max_transactions / state.live_streams().count().max(1) / 2;
+        let share = self.memory_share();
         // If most transactions are decided, they wait only for the replica.
         let undecided = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));
         let are_most_decided =

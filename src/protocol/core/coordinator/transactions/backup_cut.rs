@@ -127,9 +127,7 @@ fn lowest_cut(committed: &[&Transaction], bounds: &ByStream<CutBounds>) -> ByStr
     // A later step may have included the commit of such a branch after all.
     prepared.retain(|(_, branch)| !has_committed(&cut, branch));
     for (transaction, branch) in prepared {
-        let gid = branch
-            .label()
-            .map_or_else(|| String::from_utf8_lossy(&transaction.source.id), Into::into);
+        let gid = transaction.gid_of(branch);
         cut.entry(branch.stream).or_default().commit.push(gid.into_owned());
     }
     cut

@@ -4,6 +4,7 @@
 //! `state/gate.rs` what each of them lacks, and logs a decision for those that lack nothing. A
 //! decision is an item too, so it may put further transactions on the agenda.
 
+use super::cuts::CutFinder;
 use super::groups::{Groups, Readiness};
 use super::reading::ReadPoints;
 use super::state::{CommitState, Missing, ReadPoint, StartPhase, Transaction, Undecided};
@@ -12,7 +13,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::invariants;
 use crate::coordinator::log::{CommitOrder, Item, Outcome};
 use crate::coordinator::pending_log::PendingLog;
-use crate::limits::LOCAL_HORIZON_EVERY;
+use crate::limits::{CUT_SEARCHED_AT_ONCE, LOCAL_HORIZON_EVERY};
 use crate::planted::{Bug, planted};
 use crate::record::{HybridTime, OpId, SourceTabletId, TransactionId};
 use std::collections::BTreeMap;
@@ -52,6 +53,12 @@ impl Coordinator {
     /// Decides every transaction that is ready, advances safe time, and opens the replica to
     /// readers.
     pub(crate) fn settle(&mut self, now: HybridTime) {
+        self.settle_searching(now, CUT_SEARCHED_AT_ONCE);
+    }
+
+    /// Like [`Self::settle`], and searches for cuts unless more than `undecided_max` transactions
+    /// are waiting.
+    pub(crate) fn settle_searching(&mut self, now: HybridTime, undecided_max: usize) {
         let in_time_order = self.decides_in_time_order();
         let mut decider = Decider {
             log: &mut self.log,
@@ -61,7 +68,7 @@ impl Coordinator {
             has_gate: self.settings.gate,
             is_without_source: self.settings.is_without_source,
         };
-        decider.settle(now);
+        decider.settle(now, undecided_max);
         debug_assert_eq!(invariants::broken(self), None);
     }
 }
@@ -80,10 +87,10 @@ struct Decider<'a> {
 }
 
 impl Decider<'_> {
-    fn settle(&mut self, now: HybridTime) {
-        // A decision can put further transactions on the agenda, so this runs until it is empty.
-        while let Some(id) = self.log.agenda().pop().or_else(|| self.next_to_fill()) {
-            self.evaluate(now, id);
+    fn settle(&mut self, now: HybridTime, undecided_max: usize) {
+        self.work_through_agenda(now);
+        if (1..=undecided_max).contains(&self.log.commits().undecided.len()) {
+            self.commit_cuts(now);
         }
         if self.in_time_order {
             time_order::decide(self.log, self.read_points, now);
@@ -105,6 +112,44 @@ impl Decider<'_> {
         {
             self.read_points.open_from(self.log.commits().position);
         }
+    }
+
+    /// A decision can put further transactions on the agenda, so this runs until it is empty.
+    fn work_through_agenda(&mut self, now: HybridTime) {
+        while let Some(id) = self.log.agenda().pop().or_else(|| self.next_to_fill()) {
+            self.evaluate(now, id);
+        }
+    }
+
+    /// Commits the sets of transactions that wait only for each other (`cuts.rs`).
+    fn commit_cuts(&mut self, now: HybridTime) {
+        let mut finder = CutFinder::default();
+        let state = self.log.commits();
+        match state.commit_order {
+            CommitOrder::CommonClock => {}
+            CommitOrder::Ordered => {
+                while let Some(members) = finder.next_in_order(self.log.commits()) {
+                    self.commit_cut(now, &members);
+                }
+            }
+            CommitOrder::Atomic => {
+                // `groups` finds the cycles that contain no guess.
+                let all = state.undecided.iter().filter_map(|(_, id)| state.transactions.get(*id));
+                let mut seeds: Vec<_> = all.filter(|t| t.guess.is_some()).map(|t| t.id).collect();
+                seeds.sort_unstable();
+                for seed in seeds {
+                    if let Some(members) = finder.around(self.log.commits(), seed) {
+                        self.commit_cut(now, &members);
+                    }
+                }
+            }
+        }
+    }
+
+    fn commit_cut(&mut self, now: HybridTime, members: &[TransactionId]) {
+        self.groups.forget(members);
+        self.commit_together(now, members);
+        self.work_through_agenda(now);
     }
 
     /// Decides a transaction, or records what it waits for.
@@ -129,7 +174,7 @@ impl Decider<'_> {
         }
         // Once there are markers, transactions can wait for each other in cycles, and so are
         // decided in groups (rule "markers").
-        if state.markers.total() > 0 {
+        if state.markers.total() > 0 && state.commit_order == CommitOrder::Atomic {
             match self.groups.examine(state, id) {
                 Readiness::Ready(members) => self.commit_together(now, &members),
                 Readiness::Needs(need) => self.log.agenda().await_earlier(need, id),

@@ -5,6 +5,7 @@
 //! it to the stream that causes the wait, and puts it into words.
 
 use super::naming::{Found, find_by_name};
+use super::stalls::describe_overlap;
 use super::state::{CommitState, CutEvent, Missing, Transaction, TransactionStatus};
 use crate::coordinator::Coordinator;
 use crate::coordinator::log::{CommitOrder, Outcome};
@@ -37,14 +38,14 @@ impl Wait {
             Self::Copy(_) => Cause::Copy,
             Self::Log => Cause::Log,
             Self::Apply(_) => Cause::Apply,
-            Self::Gate(Missing::Commit(_)) => Cause::Commit,
+            Self::Gate(Missing::Commit(_) | Missing::Outcome(_)) => Cause::Commit,
             Self::Gate(Missing::Applying(_)) => Cause::Applying,
             Self::Gate(Missing::StartFence(_)) => Cause::StartFence,
             Self::Gate(Missing::Discovery(_)) => Cause::Discovery,
             Self::Gate(Missing::GidInUse(_)) => Cause::GidInUse,
             Self::Gate(Missing::Cut(..)) => Cause::Cut,
             Self::Gate(Missing::EarlierWrite(_)) => Cause::EarlierWrite,
-            Self::Gate(Missing::Part | Missing::OtherPart(_)) => Cause::Part,
+            Self::Gate(Missing::Part | Missing::OtherPart(_) | Missing::Overlap) => Cause::Part,
         }
     }
 
@@ -89,7 +90,7 @@ pub enum Cause {
     BackPressure,
     /// The transaction log is not accepting appends.
     Log,
-    /// Another part of a marked transaction.
+    /// Another part of a marked transaction, or a transaction that may be another part.
     Part,
 }
 
@@ -265,7 +266,8 @@ impl Coordinator {
             Some(
                 Missing::Discovery(Some(blocking))
                 | Missing::Cut(blocking, _)
-                | Missing::Applying(blocking),
+                | Missing::Applying(blocking)
+                | Missing::Outcome(blocking),
             ) => Missing::Cut(blocking, Some(first)),
             _ => Missing::Cut(stream, Some(first)),
         }
@@ -318,7 +320,7 @@ impl Coordinator {
         let Some(marked) = state.markers.open_of(root) else { return String::new() };
         let mut text = format!("{prefix}{}", marked.describe_missing());
         if self.queries.has_unresponsive_server() {
-            text.push_str("; no part is abandoned while a server is not responding");
+            text.push_str("; a server is not responding");
         }
         text
     }
@@ -412,6 +414,14 @@ impl Coordinator {
                     other(earlier),
                     lacking(": ")
                 )
+            }
+            Missing::Outcome(stream) => format!(
+                "its gid is still prepared on {}, where it may belong to another transaction",
+                name(stream)
+            ),
+            Missing::Overlap => {
+                let (cause, declaration) = describe_overlap(state, transaction);
+                format!("{cause}; {declaration}")
             }
             Missing::Part => lacking(""),
             Missing::OtherPart(part) => {

@@ -106,6 +106,14 @@ impl Groups {
         name
     }
 
+    /// Forgets the groups of transactions that are decided with everything they need (`cuts.rs`).
+    pub(super) fn forget(&mut self, members: &[TransactionId]) {
+        for member in members {
+            self.waiting.remove(member);
+            self.names.remove(member);
+        }
+    }
+
     pub(super) fn contains(&self, id: TransactionId) -> bool {
         self.waiting.contains_key(&self.name(id))
     }

@@ -1,23 +1,21 @@
-//! Determines when a part of a marked transaction can no longer arrive in time (rule "markers").
+//! Determines when a part of a marked transaction is overdue (rule "markers").
 //!
-//! The leader's clock alone would abandon parts that are merely in a backlog, or in the WAL of an
+//! The leader's clock alone would blame parts that are merely in a backlog, or in the WAL of an
 //! unreachable server. So the clock only determines when to take a round: `parts_within` after the
 //! first part arrived. Once every stream has passed that round, a part that has not arrived was not
 //! committed in time. The timer restarts while a server does not respond, and in a new leader.
-//!
-//! In a long backlog, that round is at the end, and everything that waits for the part would stay
-//! in memory until there. So once memory is full, a stream also counts as past the deadline if its
-//! own commit times are.
+//! An overdue part is reported, and its transaction waits until an operator skips it.
 //!
 //! A server's first copy may contain a part whose marker no stream carries. So the copy becomes
 //! visible only once everything is decided up to such a round, taken `parts_within` after the
-//! server's slot was created.
+//! server's slot was created. Until then, overdue parts are taken to be in the copy.
 
 use super::backlog::Progress;
-use super::state::{CommitState, Joining, MarkerError, StreamRecord};
+use super::state::{CommitState, Joining, Marked, MarkerError, StreamRecord};
 use crate::coordinator::Coordinator;
-use crate::coordinator::log::{CommitOrder, Fact, Item, Report};
-use crate::limits::PARTS_WITHIN;
+use crate::coordinator::log::{CLOCKS_UNRELATED, CommitOrder, GuessItem, Item};
+use crate::limits::{PARTS_WITHIN, WAITING_LISTED};
+use crate::problem::{Kind, Problem, command};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -72,9 +70,10 @@ pub(super) struct PartsTimer {
     passed_round: RoundPositions,
     /// Whether a server failed to respond to the last round.
     is_stopped: bool,
-    /// When all servers last responded again. An application may have had to wait until then to
-    /// commit a part.
-    recovered_at: HybridTime,
+    /// The number up to which the missing parts of marked transactions are overdue.
+    overdue: u64,
+    /// When this leader took over from a release that ignored this log's markers.
+    ignored_until: Option<HybridTime>,
 }
 
 impl PartsTimer {
@@ -102,8 +101,8 @@ impl PartsTimer {
         if self.is_stopped {
             return true;
         }
-        let lacks_parts =
-            state.markers.oldest_open().is_some_and(|oldest| oldest <= self.due.marked);
+        let mut due = state.markers.open().take_while(|(number, _)| *number <= self.due.marked);
+        let lacks_parts = self.due.marked > self.overdue && due.next().is_some();
         self.completed.is_none() && (self.due.slots > self.passed_slots || lacks_parts)
     }
 
@@ -114,10 +113,7 @@ impl PartsTimer {
 
     /// Records a round's positions, and restarts the timer if it was stopped.
     pub(super) fn round_completed(&mut self, positions: &[(SourceTabletId, OpId)]) {
-        if self.is_stopped {
-            self.is_stopped = false;
-            self.recovered_at = self.last_tick.unwrap_or(HybridTime::MIN);
-        }
+        self.is_stopped = false;
         if let Some(requested) = self.requested.take() {
             // Keep an earlier round, because the streams will pass it sooner.
             self.completed.get_or_insert_with(|| (requested, positions.to_vec()));
@@ -147,19 +143,18 @@ impl PartsTimer {
             .take_if(|(observed, _)| observed.marked < number && number <= self.due.marked);
     }
 
-    /// Once every stream has passed the completed round, returns the number up to which marked
-    /// transactions have timed out.
-    fn take_timed_out(&mut self, state: &CommitState) -> Option<u64> {
+    /// Once every stream has passed the completed round, records what has timed out.
+    fn pass_round(&mut self, state: &CommitState) {
         let is_passed = |(stream, at): &(SourceTabletId, OpId)| {
             state.head(*stream).is_none_or(|head| head >= *at)
         };
-        let (observed, positions) =
-            self.completed.take_if(|(_, positions)| positions.iter().all(is_passed))?;
+        let passed = self.completed.take_if(|(_, positions)| positions.iter().all(is_passed));
+        let Some((observed, positions)) = passed else { return };
         if observed.slots > self.passed_slots {
             self.passed_slots = observed.slots;
             self.passed_round = positions;
         }
-        Some(observed.marked)
+        self.overdue = self.overdue.max(observed.marked);
     }
 }
 
@@ -169,72 +164,99 @@ impl Coordinator {
         self.settings.parts_within.is_some() || self.commits().markers.total() > 0
     }
 
-    /// Advances the timer, and abandons the parts that have timed out.
+    /// Notes whether the log's last owner ignored markers, as untorn 0.5 did in stream order.
+    pub(crate) fn note_ignored_markers(&mut self, now: HybridTime) {
+        let state = self.log.commits();
+        let were_ignored = state.commit_order == CommitOrder::Ordered
+            && state.safe.is_some()
+            && state.clock_skew_micros != CLOCKS_UNRELATED;
+        self.queries.parts.ignored_until = were_ignored.then_some(now);
+    }
+
+    /// Stops waiting for overdue parts that may have become visible before an upgrade, without
+    /// their markers.
+    fn skip_ignored_parts(&mut self, now: HybridTime, within: Duration) {
+        let state = self.log.commits();
+        let timer = &self.queries.parts;
+        let Some(ignored_until) = timer.ignored_until else { return };
+        let mut early = Vec::new();
+        for (number, marked) in state.markers.open().take_while(|(n, _)| *n <= timer.overdue) {
+            let first = marked.parts.first().and_then(|p| state.transactions.get(p.transaction));
+            if let Some(commit) = first.and_then(|first| first.commit.as_ref())
+                && ignored_until.seconds_behind(commit.time) <= within.as_secs_f64()
+            {
+                early.push(number);
+            }
+        }
+        for number in early {
+            self.log.add(now, Item::Guess(GuessItem::PartsSkipped { number }));
+        }
+    }
+
+    /// Advances the timer, and abandons the overdue parts that may be in a first copy.
     pub(crate) fn abandon_overdue_parts(&mut self, now: HybridTime) {
         if !self.expects_markers() {
             return;
         }
         let state = self.log.commits();
         let timer = &mut self.queries.parts;
-        timer.tick(
-            now,
-            ObservedCounts::now(state),
-            self.settings.parts_within.unwrap_or(PARTS_WITHIN),
-        );
-        if let Some(upto) = timer.take_timed_out(state)
-            && state.markers.oldest_open().is_some_and(|oldest| oldest <= upto)
-        {
+        let within = self.settings.parts_within.unwrap_or(PARTS_WITHIN);
+        timer.tick(now, ObservedCounts::now(state), within);
+        timer.pass_round(state);
+
+        let upto = timer.overdue;
+        let is_copying =
+            state.safe.is_none() || state.live_streams().any(|record| record.joining.is_some());
+        if is_copying && state.markers.oldest_open().is_some_and(|oldest| oldest <= upto) {
             self.log.add(now, Item::PartsGivenUp { upto });
         }
+        self.skip_ignored_parts(now, within);
     }
 
-    /// Abandons the parts whose deadline every stream has passed. Returns the streams that have not
-    /// passed the next one.
-    pub(super) fn abandon_parts_in_backlog(
-        &mut self,
-        now: HybridTime,
-        progress: &[Progress],
-    ) -> Vec<SourceTabletId> {
+    /// Returns the streams that may still bring the part which the oldest marked transaction lacks,
+    /// and that have memory for it.
+    pub(super) fn streams_with_part(&mut self, progress: &[Progress]) -> Vec<SourceTabletId> {
+        let share = self.memory_share();
         let state = self.log.commits();
+        let timer = &mut self.queries.parts;
+        let Some(oldest) = state.markers.oldest_open() else { return Vec::new() };
         // If most transactions are decided, they wait only for the replica.
-        if state.undecided.len() * 2 < state.transactions.len() || self.queries.parts.is_stopped {
+        if state.undecided.len() * 2 < state.transactions.len()
+            || timer.is_stopped
+            || oldest <= timer.overdue
+        {
             return Vec::new();
         }
 
-        let within = self.settings.parts_within.unwrap_or(PARTS_WITHIN);
-        let timer = &mut self.queries.parts;
-        let mut overdue = None;
-        let mut behind = Vec::new();
+        timer.discard_round_before(oldest);
+        let may_have_part = |stream: &SourceTabletId| {
+            progress[stream.0 as usize].undecided <= share
+                && !timer.is_past_deadline(oldest, *stream, state)
+        };
+        state.counted_streams().filter(may_have_part).collect()
+    }
 
-        // The log item abandons everything up to a number, so the search ends at the first
-        // transaction that is not overdue.
-        for (number, marked) in state.markers.open() {
-            let parts =
-                marked.parts.iter().filter_map(|part| state.transactions.get(part.transaction));
-            let Some(committed_at) =
-                parts.filter_map(|part| Some(part.commit.as_ref()?.time)).max()
-            else {
-                break;
-            };
-            let waiting_since = committed_at.max(timer.recovered_at);
-            for stream in state.counted_streams() {
-                let is_past_by_clock =
-                    progress[stream.0 as usize].is_well_past(waiting_since, within, state);
-                if !is_past_by_clock && !timer.is_past_deadline(number, stream, state) {
-                    behind.push(stream);
-                }
-            }
-            if !behind.is_empty() {
-                timer.discard_round_before(number);
-                break;
-            }
-            overdue = Some(number);
-        }
+    /// Returns a problem for each of the oldest marked transactions whose parts are overdue.
+    pub(super) fn overdue_parts(&self) -> Vec<Problem> {
+        let state = self.commits();
+        let overdue = state.markers.open().take_while(|(n, _)| *n <= self.queries.parts.overdue);
+        let problem = |(_, marked): (u64, &Marked)| {
+            let message = format!("readers wait, because {}", marked.describe_missing());
+            Problem::new(Kind::TransactionUndecided, message)
+                .with_remedy("commit the missing parts, or show the others without them")
+                .with_command(command("skip", &marked.name()))
+        };
+        overdue.take(WAITING_LISTED).map(problem).collect()
+    }
 
-        if let Some(upto) = overdue {
-            self.log.add(now, Item::PartsGivenUp { upto });
-        }
-        behind
+    /// Stops waiting for the missing parts of the marked transaction with this name. Returns
+    /// whether there is one.
+    pub(crate) fn skip_missing_parts(&mut self, now: HybridTime, name: &str) -> bool {
+        let named = self.commits().markers.open().find(|(_, marked)| marked.name() == name);
+        let Some((number, _)) = named else { return false };
+        self.log.add(now, Item::Guess(GuessItem::PartsSkipped { number }));
+        self.settle(now);
+        true
     }
 
     /// Whether a server's first copy may contain a part of a marked transaction whose other parts
@@ -252,22 +274,6 @@ impl Coordinator {
             timer.passed_round.iter().filter(|(stream, _)| state.head(*stream).is_some());
         timer.passed_slots < ObservedCounts::now(state).slots
             || !live.all(|(stream, at)| self.blockers.is_decided_upto(state, *stream, *at))
-    }
-
-    /// Removes the markers from a report unless the commit order is atomic. In stream order,
-    /// transactions whose parts commit in opposite orders could never be complete.
-    pub(super) fn drop_ignored_markers(&mut self, report: &mut Report) {
-        if self.commits().commit_order == CommitOrder::Atomic {
-            return;
-        }
-        for _ in report.facts.extract_if(.., |fact| matches!(fact, Fact::Marked { .. })) {
-            let server = self.commits().stream_name(report.stream);
-            let message = format!(
-                "{server} sends markers, which have no effect; reinitialize with replica.release \
-                 = \"atomic\""
-            );
-            self.log.agenda().marker_errors.push_back((MarkerError::Ignored, message));
-        }
     }
 
     /// Returns the next marker error to report to operators.

@@ -10,6 +10,7 @@
 //! | pullers and their reports | `pulling` |
 //! | decisions and safe time | `deciding`, `time_order`, `promoting`, `skipping` |
 //! | what is visible to readers | `reading`, `source_positions` |
+//! | transactions that can be decided only together; long waits for them | `cuts`; `stalls` |
 //! | marked transactions | `groups`, `marked_parts` |
 //! | delivering decisions to the replica tablets | `delivery`, `joint_commits` |
 //! | local transactions | `local` |
@@ -21,6 +22,7 @@
 pub(super) mod backlog;
 pub(super) mod backpressure;
 pub(super) mod backup_cut;
+pub(super) mod cuts;
 pub(super) mod deciding;
 pub(super) mod delivery;
 pub(super) mod explain;
@@ -36,5 +38,6 @@ pub(super) mod skipping;
 pub(super) mod source_positions;
 pub(super) mod source_queries;
 pub(super) mod staging_limit;
+pub(super) mod stalls;
 pub(super) mod state;
 pub(super) mod time_order;

@@ -217,7 +217,6 @@ impl Coordinator {
             return Ok(self.log.promise(upto));
         }
 
-        self.drop_ignored_markers(&mut report);
         // The hold must be in the log before any decision that this report leads to.
         self.hold_for_joining(now, &report);
         self.log.add(now, Item::Report(report));

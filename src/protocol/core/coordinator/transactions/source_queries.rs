@@ -94,6 +94,7 @@ impl SourceQueries {
     pub(crate) fn next_query(&mut self, log: &mut PendingLog) -> Option<Output> {
         let state = log.state();
         let needs_round = !state.commits.discovery.unproved.is_empty()
+            || state.commits.guesses.needs_round()
             || self.parts.needs_round(&state.commits)
             || state.parts.removals.needs_round();
         let is_fence_passed =

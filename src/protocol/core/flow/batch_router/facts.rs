@@ -120,6 +120,7 @@ impl BatchRouter {
         let tablets = match involved {
             Involved::OnlyThisStream => return Ok(Involvement::OnlyThisStream),
             Involved::Discovered => return Ok(Involvement::Discovered),
+            Involved::Guessed => return Ok(Involvement::Guessed),
             Involved::Listed(tablets) => tablets,
         };
         let streams = tablets.into_iter().map(|listed| match self.streams.get(&listed.tablet) {

@@ -175,10 +175,7 @@ fn describe(record: &Record) -> String {
             format!("{transaction}{prepared} applying {}{label}", records.unwrap())
         }
         Record::Commit {
-            transaction,
-            branch: Some(branch),
-            involved: Involved::Discovered,
-            ..
+            transaction, branch: Some(branch), involved: Involved::Guessed, ..
         } => {
             format!("{transaction} commit {branch}")
         }

@@ -3,7 +3,7 @@
 
 use crate::universe::world::World;
 use std::collections::{BTreeMap, BTreeSet};
-use untorn_core::coordinator::{Entry, Fact, Item, ReadPoint};
+use untorn_core::coordinator::{Entry, Fact, GuessItem, Item, ReadPoint};
 use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId, TransactionId};
 
 /// The notable state that is reached when a stream leaves.
@@ -78,6 +78,11 @@ impl LogWatch {
         switches.push((self.last, time, visible));
     }
 
+    /// Whether the replica has become readable.
+    pub fn has_safe_time(&self) -> bool {
+        self.safe_time > HybridTime::MIN
+    }
+
     /// The number of streams whose slots are recorded in the log.
     pub fn slots(&self) -> usize {
         self.slots.len()
@@ -143,6 +148,15 @@ impl LogWatch {
                     world.notify_visibility_change();
                 }
                 Item::StreamLeft { .. } => world.reached(STREAM_LEAVES),
+                Item::Guess(GuessItem::Forced) => {
+                    world.reached("transactions are decided without proof");
+                }
+                Item::CommittedTogether { transactions, .. } => {
+                    world.reached("several transactions are decided together");
+                    if !transactions.iter().all(|member| self.decided.insert(*member)) {
+                        world.report_violation(format!("monotone: {at} repeats a decision"));
+                    }
+                }
                 Item::SafeTime { time } => {
                     check_increases("safe time", *time > self.safe_time);
                     self.safe_time = *time;

@@ -174,6 +174,7 @@ impl State {
         self.parts.holds.awaited.iter().filter(|awaited| match awaited {
             // The log does not record when the replica is ready (`schema_hold.rs`).
             Awaited::Schema => true,
+            Awaited::Parts => self.commits.guesses.forced.is_some(),
             Awaited::Server(name) => self
                 .live_streams()
                 .any(|record| record.name == *name && !self.is_stream_visible(record)),

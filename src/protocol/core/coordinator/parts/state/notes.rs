@@ -76,7 +76,7 @@ impl State {
         self.parts.holds.awaited.iter().any(|awaited| match awaited {
             Awaited::Table(table) => is_behind(table),
             Awaited::Schema => is_behind(DROPPED_TABLES),
-            Awaited::Server(_) => false,
+            Awaited::Server(_) | Awaited::Parts => false,
         })
     }
 }

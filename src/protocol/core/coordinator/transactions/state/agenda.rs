@@ -19,6 +19,8 @@ pub(crate) struct Agenda {
     /// For each transaction, those that wait for its earlier write (`release = "atomic"`) or its
     /// earlier use of an ID.
     waiters: BTreeMap<TransactionId, BTreeSet<TransactionId>>,
+    /// The undecided transactions of PostgreSQL servers that have no Commit record.
+    pub(crate) uncommitted: BTreeSet<TransactionId>,
     /// Tables whose schema has changed since the set was last taken; `None` until it is first
     /// taken.
     changed_tables: Option<BTreeSet<TableId>>,

@@ -6,7 +6,7 @@
 //! contents of reports.
 
 use super::{
-    Branch, CommitState, Decision, Joining, OpenFence, StartPhase, StreamRecord, WorkItem,
+    Branch, CommitState, Decision, Guess, Joining, OpenFence, StartPhase, StreamRecord, WorkItem,
 };
 use crate::coordinator::log::{CommitOrder, Item, Outcome, Report};
 use crate::planted::{Bug, planted};
@@ -14,6 +14,7 @@ use crate::record::{
     BranchId, HybridTime, LogPosition, OpId, SourceTabletId, SourceTransactionId, TransactionId,
 };
 use smallvec::SmallVec;
+use std::sync::Arc;
 
 impl CommitState {
     /// Starts an entry, which the items applied from now on belong to.
@@ -61,6 +62,7 @@ impl CommitState {
             }
             Item::Round { begun_after, positions } => {
                 self.discovery.add_round(*begun_after, positions.clone());
+                self.guesses.add_round(*begun_after, positions);
                 self.pass_rounds();
             }
             Item::Discovered(transaction) => self.apply_discovered(*transaction),
@@ -75,6 +77,7 @@ impl CommitState {
                 self.apply_committed_together(transactions, *time)
             }
             Item::PartsGivenUp { upto } => self.apply_parts_abandoned(*upto),
+            Item::Guess(item) => self.apply_guess(*item),
             Item::Applied { tablet, through } => self.apply_tablet_progress(*tablet, *through),
             Item::Released { tablet, release, .. } => {
                 self.joint_commits.insert(*tablet, *release);
@@ -123,6 +126,7 @@ impl CommitState {
         {
             let head = record.head;
             self.discovery.withdraw_beyond(stream, head);
+            self.guesses.withdraw_round();
         }
 
         if let Some(record) = self.stream_mut(stream) {
@@ -139,12 +143,12 @@ impl CommitState {
 
     /// Completes a transaction's discovery although its round has not been passed.
     fn apply_discovered(&mut self, id: TransactionId) {
-        self.mark_discovered(id);
+        self.settle_guess(id);
 
-        // The round still lists the transaction. Removing it takes a scan of all rounds, so that is
-        // put off until most of their IDs are stale.
+        // The rounds still list the transaction, once for each commit. Removing it takes a scan of
+        // all rounds, so that is put off until most of their IDs are stale.
         let listed: usize = self.discovery.rounds.iter().map(|round| round.waiting.len()).sum();
-        if listed > 2 * self.transactions.len() {
+        if listed > 2 * self.transactions.len() * self.live_streams().count() {
             self.discovery.retain(|id| self.transactions.undiscovered(*id).is_some());
         }
     }
@@ -234,7 +238,7 @@ impl CommitState {
 
         // The commit did not wait for joining streams, so it must not include their open branches.
         if matches!(outcome, Outcome::Commit(_)) {
-            self.split_off_joining_branches(id);
+            self.split_off_open_branches(id, Self::is_unfenced);
         }
 
         // The first decision is final.
@@ -242,6 +246,10 @@ impl CommitState {
             return false;
         };
         found.decision = Some(Decision { outcome, position });
+        // A snapshot would store the round's positions once for each transaction.
+        if let Some(Guess::Open { round, .. }) = &mut found.guess {
+            *round = None;
+        }
         if let Some(span) = &mut found.span {
             span.decided_after = self.last_time;
         }
@@ -256,6 +264,7 @@ impl CommitState {
             self.last_time = self.last_time.max(time);
         }
         self.not_running.remove(&id);
+        self.agenda.uncommitted.remove(&id);
         let wrote = found.branches.iter().any(|branch| !branch.tablets.is_empty());
 
         // Release whatever was queued behind this transaction.
@@ -270,10 +279,10 @@ impl CommitState {
                 for branch in &branches {
                     self.by_branch.remove(branch);
                 }
-                self.markers.remove_decided(id, &mut self.agenda);
             }
         }
 
+        self.markers.remove_decided(id, &mut self.agenda);
         self.wake_waiters(id);
         // The start phase ends with the last decision of the first cut.
         if in_first_cut && let StartPhase::FirstCut { undecided, .. } = &mut self.start {
@@ -298,12 +307,15 @@ impl CommitState {
         let streams = &self.streams;
         let head =
             |s: SourceTabletId| streams.get(s.0 as usize).filter(|r| !r.left).map(|r| r.head);
-        for id in self.discovery.take_passed(head) {
-            self.mark_discovered(id);
+        for round in self.discovery.take_passed(head) {
+            let positions = Arc::new(round.positions);
+            for id in round.waiting {
+                self.prove_commit(id, &positions);
+            }
         }
     }
 
-    fn mark_discovered(&mut self, id: TransactionId) {
+    pub(super) fn mark_discovered(&mut self, id: TransactionId) {
         if let Some(commit) = self.transactions.get_mut(id).and_then(|t| t.commit.as_mut()) {
             commit.discovered = true;
             self.agenda.push(id);
@@ -340,11 +352,11 @@ impl CommitState {
             // A transaction that committed before the prepared transactions were listed needs no
             // round: all of its branches were prepared by then, so each is in the list or ended
             // before the fence. One that committed later may have a branch after another stream's
-            // fence position.
+            // fence position, and a guessed one may consist of several.
             let before = |branch: &Branch| {
                 branch.ended && branch.last_position <= fence.before_of(branch.stream)
             };
-            let before_list = found.branches.iter().any(before);
+            let before_list = !found.is_guessed() && found.branches.iter().any(before);
             if let Some(commit) = found.commit.as_mut() {
                 commit.discovered |= before_list;
             }

@@ -4,7 +4,7 @@
 //! decides either: a transaction whose gate may have opened is put on the agenda, which
 //! `deciding.rs` works through.
 
-use super::{CommitRecord, CommitState, CutEvent, UnprovedCommit, WorkItem};
+use super::{CommitRecord, CommitState, CutEvent, Guess, Transaction, UnprovedCommit, WorkItem};
 use crate::coordinator::log::{ApplyingFact, CommitOrder, Fact, Involvement, Outcome, Report};
 use crate::planted::{Bug, planted};
 use crate::record::{
@@ -193,12 +193,23 @@ impl CommitState {
             }
             self.advance_cut(stream);
         }
-        self.agenda.push(id);
+        self.schedule_with_branch(id);
         // The first records of a large branch arrived without the time of its PREPARE.
         let committed_at =
             self.transactions.get(id).and_then(|t| t.commit.as_ref()).map(|commit| commit.time);
         if let Some(committed_at) = committed_at {
             self.split_off_later_use(id, committed_at, None);
+        }
+    }
+
+    /// Schedules a transaction that has got another branch.
+    pub(super) fn schedule_with_branch(&mut self, id: TransactionId) {
+        self.agenda.push(id);
+        let is_uncommitted = |t: &Transaction| t.commit.is_none() && t.decision.is_none();
+        if self.commit_order != CommitOrder::CommonClock
+            && self.transactions.get(id).is_some_and(is_uncommitted)
+        {
+            self.agenda.uncommitted.insert(id);
         }
     }
 
@@ -234,32 +245,30 @@ impl CommitState {
             // A PREPARE at the position of its COMMIT PREPARED was sent late: it was prepared
             // before the slot existed, and so precedes everything in the stream. Ordering it by its
             // position would create a cycle of waits.
-            let is_sent_late = was_prepared
-                && *involved == Involvement::Discovered
-                && branch.opened.term == at.term;
+            let is_sent_late =
+                was_prepared && involved.is_two_phase() && branch.opened.term == at.term;
             if is_sent_late {
                 branch.inside_cut = true;
             }
         }
 
-        // The commit time may show that some branches belong to a later use of the gid.
+        // In an old entry, the commit time may show that some branches belong to a later use of the gid.
         if *involved == Involvement::Discovered {
             self.split_off_later_use(id, time, branch.map(|opened| BranchId { stream, opened }));
         }
 
         // The first Commit record sets the commit time. A two-phase commit also starts discovery.
         let Some(found) = self.transactions.get_mut(id) else { return };
+        let unproved = UnprovedCommit { transaction: id, stream, at, logged_at: self.position };
         if found.commit.is_none() && found.decision.is_none() {
-            let discovered = *involved != Involvement::Discovered;
+            let discovered = !involved.is_two_phase();
             found.commit = Some(CommitRecord { time, listed, discovered });
             self.undecided.insert((time, id));
-            if *involved == Involvement::Discovered {
-                self.discovery.add_commit(UnprovedCommit {
-                    transaction: id,
-                    stream,
-                    at,
-                    logged_at: self.position,
-                });
+            self.agenda.uncommitted.remove(&id);
+            if *involved == Involvement::Guessed {
+                found.guess = Some(Guess::Open { unproved: 0, round: None });
+            } else if !discovered {
+                self.discovery.add_commit(unproved);
                 self.pass_rounds();
             }
         } else if let Some(commit) = &mut found.commit
@@ -268,6 +277,10 @@ impl CommitState {
         {
             // A second Commit record may correct the tablets and counts (rule "any order").
             commit.listed = listed;
+        }
+
+        if involved.is_two_phase() {
+            self.add_guessed_commit(unproved);
         }
 
         // A fence waits only for prepared transactions.

@@ -1,7 +1,7 @@
 //! Applies the log items about marked transactions (rule "markers"): a part has arrived, missing
 //! parts are abandoned, or a group commits. `markers` keeps track of the parts.
 
-use super::{CommitState, MarkedPart, MarkerError, WorkItem};
+use super::{CommitState, Marked, MarkedPart, MarkerError, WorkItem};
 use crate::coordinator::log::Outcome;
 use crate::record::{HybridTime, Marker, OpId, SourceTabletId, SourceTransactionId, TransactionId};
 
@@ -43,16 +43,29 @@ impl CommitState {
             if self.safe.is_none() || marked.id.is_none() {
                 continue;
             }
-            let parts =
-                marked.parts.iter().filter_map(|part| self.transactions.get(part.transaction));
-            let visible = Vec::from_iter(parts.map(|part| part.source.to_string())).join(", ");
-            let message = format!(
-                "{}, which is abandoned; readers see the rest: {visible}",
-                marked.describe_missing()
-            );
-            self.incidents.record_partial(marked.id.clone().unwrap_or_default(), message.clone());
-            self.agenda.marker_errors.push_back((MarkerError::GivenUp, message));
+            let message = self.report_abandoned(&marked);
+            self.incidents.record_partial(marked.id.unwrap_or_default(), message);
         }
+    }
+
+    /// Stops waiting for the missing parts of one marked transaction. There is no incident, because
+    /// an operator has accepted that.
+    pub(super) fn apply_parts_skipped(&mut self, number: u64) {
+        if let Some(marked) = self.markers.abandon(number, &mut self.agenda) {
+            self.report_abandoned(&marked);
+        }
+    }
+
+    /// Reports that a marked transaction becomes visible without some parts. Returns the message.
+    fn report_abandoned(&mut self, marked: &Marked) -> String {
+        let parts = marked.parts.iter().filter_map(|part| self.transactions.get(part.transaction));
+        let visible = Vec::from_iter(parts.map(|part| part.source.to_string())).join(", ");
+        let message = format!(
+            "{}, which is abandoned; readers see the rest: {visible}",
+            marked.describe_missing()
+        );
+        self.agenda.marker_errors.push_back((MarkerError::GivenUp, message.clone()));
+        message
     }
 
     /// Commits a group. Its members share one work item, so that the replica applies them as one.

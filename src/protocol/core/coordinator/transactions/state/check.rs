@@ -683,7 +683,7 @@ impl CommitState {
             Involvement::OnlyThisStream if self.commit_order == CommitOrder::CommonClock => {
                 Some(vec![InvolvedStream { stream, records: None }])
             }
-            Involvement::OnlyThisStream | Involvement::Discovered => None,
+            Involvement::OnlyThisStream | Involvement::Discovered | Involvement::Guessed => None,
         }
     }
 

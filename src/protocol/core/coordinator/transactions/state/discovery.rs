@@ -20,7 +20,7 @@
 //! has passed the position read after the last slot was created, and every transaction that was
 //! prepared then has ended in its stream.
 
-use super::OpenFence;
+use super::{OpenFence, Transaction};
 use crate::coordinator::log::Fence;
 use crate::limits::ROUNDS_KEPT;
 use crate::planted::{Bug, planted};
@@ -50,7 +50,7 @@ impl Round {
     }
 }
 
-/// A first COMMIT PREPARED that no round proves yet.
+/// A COMMIT PREPARED that no round proves yet.
 #[derive(Clone, Copy, Debug, Hash, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnprovedCommit {
     pub transaction: TransactionId,
@@ -73,7 +73,7 @@ pub struct Discovery {
 }
 
 impl Discovery {
-    /// Adds a first COMMIT PREPARED. It waits for the round after the first one that covers it.
+    /// Adds a COMMIT PREPARED. It waits for the round after the first one that covers it.
     pub(crate) fn add_commit(&mut self, commit: UnprovedCommit) {
         // Positions increase with the rounds, so the rounds that cover the commit form a suffix.
         let covering = self.rounds.partition_point(|round| !round.covers(&commit));
@@ -176,13 +176,13 @@ impl Discovery {
         }
     }
 
-    /// Removes the rounds that every stream has passed, and returns the transactions that waited
-    /// for them. `head` returns `None` for a stream that has left, which is not waited for.
+    /// Removes and returns the rounds that every stream has passed.
+    /// `head` returns `None` for a stream that has left, which is not waited for.
     pub(crate) fn take_passed(
         &mut self,
         head: impl Fn(SourceTabletId) -> Option<OpId>,
-    ) -> Vec<TransactionId> {
-        let mut discovered = Vec::new();
+    ) -> Vec<Round> {
+        let mut passed = Vec::new();
         while let Some(round) = self.rounds.front() {
             let is_behind = |(stream, at): &(SourceTabletId, OpId)| {
                 head(*stream).is_some_and(|head| head < *at)
@@ -194,11 +194,28 @@ impl Discovery {
             if waits {
                 break;
             }
-            if let Some(round) = self.rounds.pop_front() {
-                discovered.extend(round.waiting);
-            }
+            passed.extend(self.rounds.pop_front());
         }
-        discovered
+        passed
+    }
+
+    /// Whether a stream at `head` has passed a round that proves every commit of a transaction.
+    pub(crate) fn has_proved(
+        &self,
+        transaction: &Transaction,
+        stream: SourceTabletId,
+        head: Option<OpId>,
+    ) -> bool {
+        let is_passed = |round: &Round| round.position(stream).is_some_and(|at| Some(at) <= head);
+        let passed = self.rounds.partition_point(is_passed);
+
+        // A round proves the commits that an earlier one covers.
+        let Some(earlier) = passed.checked_sub(2).and_then(|index| self.rounds.get(index)) else {
+            return false;
+        };
+        transaction.branches.iter().all(|branch| {
+            earlier.position(branch.stream).is_some_and(|at| branch.last_position <= at)
+        })
     }
 
     /// Returns the stream with the lowest ID that the oldest round waits for.
@@ -249,6 +266,10 @@ mod tests {
         OpId::new(term, 0)
     }
 
+    fn proved(passed: Vec<Round>) -> Vec<TransactionId> {
+        passed.into_iter().flat_map(|round| round.waiting).collect()
+    }
+
     fn commit(id: u64, stream: SourceTabletId, term: u64, logged_at: u64) -> UnprovedCommit {
         UnprovedCommit {
             transaction: TransactionId(id),
@@ -268,7 +289,7 @@ mod tests {
         discovery.add_commit(commit(1, B, 5, 9));
         assert!(discovery.unproved.is_empty());
         let heads = |stream| Some(if stream == A { at(250) } else { at(25) });
-        assert_eq!(discovery.take_passed(heads), [TransactionId(1)]);
+        assert_eq!(proved(discovery.take_passed(heads)), [TransactionId(1)]);
         assert_eq!(discovery.laggard(heads), Some(A));
     }
 
@@ -279,7 +300,7 @@ mod tests {
         discovery.add_round(LogPosition(8), vec![(A, at(40)), (B, at(10))]);
         assert_eq!(discovery.unproved.len(), 1);
         discovery.add_round(LogPosition(9), vec![(A, at(60)), (B, at(12))]);
-        assert_eq!(discovery.take_passed(|_| Some(at(60))), [TransactionId(1)]);
+        assert_eq!(proved(discovery.take_passed(|_| Some(at(60)))), [TransactionId(1)]);
     }
 
     #[test]
@@ -291,7 +312,7 @@ mod tests {
         discovery.add_round(LogPosition(2), vec![(A, at(110)), (B, at(10))]);
         discovery.add_commit(commit(2, A, 120, 3));
         assert_eq!(
-            discovery.take_passed(|stream| Some(at(if stream == A { 900 } else { 10 }))),
+            proved(discovery.take_passed(|stream| Some(at(if stream == A { 900 } else { 10 })))),
             [TransactionId(1)]
         );
         assert_eq!(discovery.unproved, [commit(2, A, 120, 3)]);
@@ -305,6 +326,6 @@ mod tests {
             discovery.add_round(LogPosition(n), vec![(A, at(n))]);
         }
         assert!(discovery.rounds.len() <= ROUNDS_KEPT);
-        assert_eq!(discovery.take_passed(|_| Some(at(u64::MAX))).len(), ROUNDS_KEPT + 1);
+        assert_eq!(proved(discovery.take_passed(|_| Some(at(u64::MAX)))).len(), ROUNDS_KEPT + 1);
     }
 }

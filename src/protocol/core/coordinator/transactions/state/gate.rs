@@ -32,6 +32,10 @@ pub enum Missing {
     Part,
     /// It is decided together with this other part.
     OtherPart(TransactionId),
+    /// The outcome of its branch in this stream, which may belong to another transaction.
+    Outcome(SourceTabletId),
+    /// It is ambiguous, and so is decided together with the transactions that overlap it.
+    Overlap,
 }
 
 impl Missing {
@@ -39,9 +43,12 @@ impl Missing {
     #[must_use]
     pub fn stream(self) -> Option<SourceTabletId> {
         match self {
-            Self::Applying(stream) | Self::GidInUse(stream) | Self::Cut(stream, _) => Some(stream),
+            Self::Applying(stream)
+            | Self::GidInUse(stream)
+            | Self::Cut(stream, _)
+            | Self::Outcome(stream) => Some(stream),
             Self::Commit(stream) | Self::StartFence(stream) | Self::Discovery(stream) => stream,
-            Self::EarlierWrite(_) | Self::Part | Self::OtherPart(_) => None,
+            Self::EarlierWrite(_) | Self::Part | Self::OtherPart(_) | Self::Overlap => None,
         }
     }
 }
@@ -55,19 +62,25 @@ impl CommitState {
     /// Returns what the transaction lacks, or `None` if it may be decided.
     #[must_use]
     pub fn missing(&self, transaction: &Transaction) -> Option<Missing> {
+        let other_part = || self.markers.other_parts(transaction.id).next().map(Missing::OtherPart);
         self.missing_except_decisions(transaction).or_else(|| match self.commit_order {
             CommitOrder::CommonClock => None,
-            CommitOrder::Ordered => self.outside_cut(transaction),
+            CommitOrder::Ordered => other_part().or_else(|| self.outside_cut(transaction)),
             CommitOrder::Atomic => {
-                self.earlier_writer(transaction).map(Missing::EarlierWrite).or_else(|| {
-                    self.markers.other_parts(transaction.id).next().map(Missing::OtherPart)
-                })
+                self.earlier_writer(transaction).map(Missing::EarlierWrite).or_else(other_part)
             }
         })
     }
 
-    /// Returns what the transaction lacks, apart from decisions on other transactions.
+    /// Returns what the transaction lacks, apart from decisions on the transactions that precede
+    /// it, and on the other parts that its markers name.
     pub(crate) fn missing_except_decisions(&self, transaction: &Transaction) -> Option<Missing> {
+        self.missing_records(transaction)
+            .or_else(|| self.is_ambiguous(transaction).then_some(Missing::Overlap))
+    }
+
+    /// Returns what the transaction lacks, apart from decisions on any other transactions.
+    pub(crate) fn missing_records(&self, transaction: &Transaction) -> Option<Missing> {
         // Without a Commit record, name the stream that is most likely to be awaited.
         let Some(commit) = &transaction.commit else {
             let incomplete =
@@ -110,12 +123,21 @@ impl CommitState {
             return Some(Missing::Applying(branch.stream));
         }
 
-        // A later use of a gid waits until the earlier uses have ended in every stream.
-        if let Some(earlier) = self.earlier_use(transaction) {
+        if let Some(branch) = self.unended_branch(transaction) {
+            return Some(Missing::Outcome(branch.stream));
+        }
+
+        // A later use of a gid waits until the earlier uses have ended in every stream. For a
+        // guessed one, `is_ambiguous` covers that.
+        if transaction.guess.is_none()
+            && let Some(earlier) = self.earlier_use(transaction)
+        {
             let open = earlier.branches.iter().find(|b| !b.ended).map(|b| b.stream);
             return open.map(Missing::GidInUse);
         }
-        self.markers.lacks_parts(transaction.id).then_some(Missing::Part)
+
+        let forced = self.guesses.forced.as_ref().map_or(0, |forced| forced.marked);
+        self.markers.lacks_parts(transaction.id, forced).then_some(Missing::Part)
     }
 
     /// With a common clock and without a Created record, any stream may carry the Commit record. If

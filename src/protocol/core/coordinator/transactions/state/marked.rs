@@ -41,6 +41,12 @@ impl Marked {
         self.parts.iter().any(|part| part.number == number)
     }
 
+    /// Returns its ID or, if the marker is unreadable, untorn's ID of the transaction that has it.
+    pub(crate) fn name(&self) -> String {
+        let first_part = || Some(self.parts.first()?.transaction.to_string());
+        self.id.clone().or_else(first_part).unwrap_or_default()
+    }
+
     /// Describes the missing parts in a sentence.
     pub(crate) fn describe_missing(&self) -> String {
         let Some(id) = &self.id else { return "a marker is unreadable".into() };
@@ -61,7 +67,7 @@ impl Marked {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MarkerError {
-    /// A part did not arrive in time.
+    /// A part was abandoned.
     GivenUp,
     /// A part arrived after it was abandoned.
     Late,

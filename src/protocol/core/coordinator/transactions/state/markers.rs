@@ -10,6 +10,7 @@
 
 use super::recent_ids::RecentIds;
 use super::{Agenda, Marked, MarkedPart, MarkerError};
+use crate::planted::{Bug, planted};
 use crate::record::{Marker, TransactionId};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -60,9 +61,17 @@ impl Markers {
         self.open.values().chain(self.closed.values())
     }
 
-    /// Whether the transaction is a part of a marked transaction that lacks other parts.
-    pub(super) fn lacks_parts(&self, id: TransactionId) -> bool {
-        self.by_part.get(&id).is_some_and(|part| part.open > 0)
+    /// Whether the transaction is a part of a marked transaction that lacks other parts, and whose
+    /// number is above `forced`.
+    pub(super) fn lacks_parts(&self, id: TransactionId, forced: u64) -> bool {
+        let Some(part) = self.by_part.get(&id).filter(|part| part.open > 0) else { return false };
+        !planted(Bug::PartsNotAwaited)
+            && part.numbers.iter().any(|number| *number > forced && self.open.contains_key(number))
+    }
+
+    /// Whether all marked transactions up to this number are decided.
+    pub(crate) fn are_decided_upto(&self, number: u64) -> bool {
+        self.open.range(..=number).chain(self.closed.range(..=number)).next().is_none()
     }
 
     /// Returns the first open marked transaction that this transaction is a part of.
@@ -70,13 +79,14 @@ impl Markers {
         self.by_part.get(&id)?.numbers.iter().find_map(|number| self.open.get(number))
     }
 
-    /// Returns the other parts of the closed marked transactions that this transaction is a part
-    /// of.
+    /// Returns the other undecided parts of the closed marked transactions that this transaction is
+    /// a part of.
     pub(crate) fn other_parts(&self, id: TransactionId) -> impl Iterator<Item = TransactionId> {
         let numbers = self.by_part.get(&id).into_iter().flat_map(|part| &part.numbers);
         let parts =
             numbers.filter_map(|number| self.closed.get(number)).flat_map(|marked| &marked.parts);
-        parts.map(|part| part.transaction).filter(move |other| *other != id)
+        let others = parts.map(|part| part.transaction);
+        others.filter(move |other| *other != id && self.by_part.contains_key(other))
     }
 
     /// Adds a part, taking its number from its marker. Returns the error in the marker, if any.
@@ -94,7 +104,7 @@ impl Markers {
                 self.add(sequence, part, agenda);
                 return Some((
                     MarkerError::Wrong,
-                    format!("{why}; the transaction becomes visible on its own after parts_within"),
+                    format!("{why}; the transaction waits until `untorn skip` names it"),
                 ));
             }
         };
@@ -113,11 +123,7 @@ impl Markers {
             Some(sequence) => *sequence,
             None if self.completed.contains(id) => return twice(),
             None if self.abandoned.contains(id) => {
-                return report(
-                    MarkerError::Late,
-                    "arrived late and becomes visible on its own; consider a longer \
-                     replica.parts_within",
-                );
+                return report(MarkerError::Late, "arrived late and becomes visible on its own");
             }
             None => self.begin(Some(id), of),
         };
@@ -169,17 +175,24 @@ impl Markers {
     }
 
     /// Closes the oldest open marked transaction, if its number is at most `upto`.
-    pub(super) fn abandon_next(&mut self, upto: u64, agenda: &mut Agenda) -> Option<&Marked> {
+    pub(super) fn abandon_next(&mut self, upto: u64, agenda: &mut Agenda) -> Option<Marked> {
         let oldest = self.oldest_open()?;
         if oldest > upto {
             return None;
         }
-        self.close(oldest, agenda)
+        self.abandon(oldest, agenda)
+    }
+
+    /// Closes the marked transaction with this number, if it is open.
+    pub(super) fn abandon(&mut self, number: u64, agenda: &mut Agenda) -> Option<Marked> {
+        let marked = self.open.get(&number)?.clone();
+        self.close(number, agenda);
+        Some(marked)
     }
 
     /// Stops waiting for further parts of a marked transaction, and schedules those that it has.
-    fn close(&mut self, sequence: u64, agenda: &mut Agenda) -> Option<&Marked> {
-        let marked = self.open.remove(&sequence)?;
+    fn close(&mut self, sequence: u64, agenda: &mut Agenda) {
+        let Some(marked) = self.open.remove(&sequence) else { return };
         if let Some(id) = &marked.id {
             self.open_by_id.remove(id);
             if marked.is_complete() {
@@ -192,7 +205,10 @@ impl Markers {
             self.by_part.entry(part.transaction).and_modify(|part_of| part_of.open -= 1);
             agenda.push(part.transaction);
         }
-        Some(self.closed.entry(sequence).or_insert(marked))
+        // If all its parts were forced, no decision would remove it.
+        if marked.parts.iter().any(|part| self.by_part.contains_key(&part.transaction)) {
+            self.closed.insert(sequence, marked);
+        }
     }
 
     /// Removes a decided transaction, and the marked transactions that it is a part of.

@@ -7,6 +7,7 @@
 //! | transactions and their branches | `transaction`, `transactions` |
 //! | ordinary transactions that are decided together | `span` |
 //! | IDs that a source uses again | `uses`, `later_uses` |
+//! | gids that may not be unique | `guesses` |
 //! | what a transaction still lacks | `gate`, `counts` |
 //! | which streams are involved in it | `discovery`, `fence` |
 //! | marked transactions and their parts | `markers`, `marked`, `recent_ids`, `apply_markers` |
@@ -34,6 +35,7 @@ mod eviction;
 mod fence;
 mod gate;
 mod generation;
+mod guesses;
 mod incidents;
 mod joining;
 mod later_uses;
@@ -62,6 +64,8 @@ pub use fence::OpenFence;
 pub use gate::Missing;
 pub use generation::Generation;
 pub(crate) use generation::{JoiningGeneration, SourceCopy};
+pub use guesses::Guess;
+pub(crate) use guesses::Guesses;
 pub use incidents::{Incidents, PartialTransactions};
 pub use joining::Joining;
 pub(crate) use later_uses::LaterUses;
@@ -89,8 +93,8 @@ pub struct CommitState {
     pub commit_order: CommitOrder,
     /// The epoch of the log's current owner.
     pub epoch: Epoch,
-    /// The maximum difference between the source servers' clocks.
-    pub clock_skew_micros: u64,
+    /// See [`crate::coordinator::Item::Opened`].
+    pub(crate) clock_skew_micros: u64,
     /// The last entry applied.
     pub position: LogPosition,
     /// The owner's clock at that entry; never decreases.
@@ -136,6 +140,8 @@ pub struct CommitState {
     pub disputes: Disputes,
     /// The undecided marked transactions, and which of their parts have arrived.
     pub(crate) markers: markers::Markers,
+    /// What the gids prove, and what was decided without proof.
+    pub(crate) guesses: Guesses,
     /// The local tables and their recent commits.
     pub local: LocalState,
     /// Problems that must outlive a restart.
@@ -205,8 +211,13 @@ impl CommitState {
 
     /// Schedules every undecided transaction for evaluation, oldest first.
     pub(crate) fn wake_all(&mut self) {
-        let undecided = self.transactions.iter().filter(|t| t.decision.is_none());
-        let mut undecided: Vec<TransactionId> = undecided.map(|t| t.id).collect();
+        let mut undecided = Vec::new();
+        for transaction in self.transactions.iter().filter(|t| t.decision.is_none()) {
+            undecided.push(transaction.id);
+            if transaction.commit.is_none() && self.commit_order != CommitOrder::CommonClock {
+                self.agenda.uncommitted.insert(transaction.id);
+            }
+        }
         undecided.sort_unstable();
         for id in undecided {
             self.agenda.push(id);
@@ -299,7 +310,7 @@ impl CommitState {
     }
 
     /// Whether the transaction's commit is at the front of some stream's cut queue.
-    pub(super) fn is_at_cut(&self, transaction: &Transaction) -> bool {
+    pub(crate) fn is_at_cut(&self, transaction: &Transaction) -> bool {
         let commit = CutEvent::Commit { transaction: transaction.id };
         transaction.branches.iter().any(|branch| {
             branch.ended

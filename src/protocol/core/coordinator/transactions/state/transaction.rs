@@ -4,7 +4,7 @@
 //! *Applying record*, which says that the stream has carried all its writes. The writes themselves
 //! are at the replica tablets; this record has only counts and positions.
 
-use super::Span;
+use super::{Guess, Span};
 use crate::coordinator::log::{ApplyingFact, InvolvedStream, Outcome};
 use crate::record::{
     BranchId, HybridTime, LogPosition, OpId, ReplicaTabletId, SourceTabletId, SourceTransactionId,
@@ -12,6 +12,7 @@ use crate::record::{
 };
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
+use std::borrow::Cow;
 use std::fmt;
 
 /// A transaction's status on the replica. It is not stored, but derived from the facts and the
@@ -80,8 +81,7 @@ pub struct Branch {
 /// be waiting.
 #[derive(Clone, Debug, Hash, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BranchExtra {
-    /// The name under which the source will end the branch, if it differs from the transaction's
-    /// ID.
+    /// The branch's full gid, if a pattern has taken the transaction's ID from it.
     pub label: Option<Box<str>>,
     /// Earlier undecided branches of its stream that wrote one of its keys (`release = "atomic"`).
     pub after: Vec<BranchId>,
@@ -134,6 +134,9 @@ pub struct Transaction {
     /// separately, because the record's format is older.
     #[serde(skip)]
     pub span: Option<Box<Span>>,
+    /// Set by its first commit, if its gid may not be unique. Snapshots store this separately too.
+    #[serde(skip)]
+    pub guess: Option<Guess>,
 }
 
 /// What a stream has carried of a transaction.
@@ -174,6 +177,7 @@ impl Transaction {
             doomed: false,
             in_first_cut: false,
             span: None,
+            guess: None,
         }
     }
 
@@ -201,6 +205,11 @@ impl Transaction {
     /// With a common clock: returns a stream whose writes omit unchanged columns.
     pub(crate) fn filling_stream(&self) -> Option<SourceTabletId> {
         self.branches.iter().find(|branch| !branch.after().is_empty()).map(|branch| branch.stream)
+    }
+
+    /// Returns the name under which the source will end one of its branches.
+    pub(crate) fn gid_of<'a>(&'a self, branch: &'a Branch) -> Cow<'a, str> {
+        branch.label().map_or_else(|| String::from_utf8_lossy(&self.source.id), Cow::Borrowed)
     }
 
     /// Whether neither a write nor a Commit record of it is known.
@@ -299,8 +308,7 @@ impl Branch {
         self.ended && !self.applying
     }
 
-    /// Returns the name under which the source will end the branch, if it differs from the
-    /// transaction's ID.
+    /// Returns the branch's full gid, if a pattern has taken the transaction's ID from it.
     #[must_use]
     pub fn label(&self) -> Option<&str> {
         self.extra.as_ref()?.label.as_deref()

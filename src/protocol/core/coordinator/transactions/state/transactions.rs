@@ -4,7 +4,7 @@
 //! A backlog can have a million transactions. So the records are stored once, in the numbered
 //! *slots* of an arena, and the two hash tables contain only slot numbers instead of keys.
 
-use super::{Span, Transaction};
+use super::{Guess, Span, Transaction};
 use crate::record::{HybridTime, SourceTransactionId, TransactionId};
 use hashbrown::HashTable;
 use rustc_hash::FxHasher;
@@ -120,6 +120,16 @@ impl Transactions {
 
     pub(crate) fn spans(&self) -> impl Iterator<Item = (TransactionId, &Span)> {
         self.iter().filter_map(|record| Some((record.id, record.span.as_deref()?)))
+    }
+
+    pub(crate) fn set_guess(&mut self, id: TransactionId, guess: Guess) {
+        if let Some(record) = self.get_mut(id) {
+            record.guess = Some(guess);
+        }
+    }
+
+    pub(crate) fn guesses(&self) -> impl Iterator<Item = (TransactionId, &Guess)> {
+        self.iter().filter_map(|record| Some((record.id, record.guess.as_ref()?)))
     }
 
     /// Returns the number of an empty slot, and grows the arena if there is none.

@@ -1,24 +1,24 @@
 //! Determines which transaction a branch belongs to, when a source may reuse an ID.
 //!
 //! With a common clock the source provides the incarnation itself. A PostgreSQL gid may be reused
-//! as soon as it is resolved, and nothing in a stream says which use a PREPARE belongs to. Three
-//! rules distinguish the uses:
+//! as soon as it is resolved, and nothing in a stream says which use a PREPARE belongs to. Two rules
+//! make a guess, and `guesses` keeps a wrong one from doing harm:
 //!
-//! - **Ended.** A transaction that is decided, or has an ended branch in this stream, accepts no
-//!   further branch: the PREPARE belongs to a later use. Among the uses that accept it, it belongs
-//!   to the oldest, because streams lag.
-//! - **Prepared later.** A branch that was prepared after another branch's COMMIT PREPARED, by more
-//!   than the maximum clock skew, belongs to a later use: an application that prepares every branch
-//!   before committing any cannot have created it. This is checked at every COMMIT PREPARED,
-//!   because the first one to arrive may belong to the later use.
+//! - **Ended.** A transaction that is decided, has all its branches, or has an ended branch in this
+//!   stream, accepts no further branch: the PREPARE belongs to a later use. Among the uses that
+//!   accept it, it belongs to the oldest, because streams lag.
 //! - **Rolled back.** A branch that is rolled back leaves its transaction. If the others roll back
 //!   too, each ends and is discarded; if one commits, the rolled-back branch belonged to another
 //!   use. So if a stream is still joining, and the decision therefore did not wait for its branches
 //!   to end, the decision excludes that stream's open branches.
+//!
+//! The entries of untorn 0.5 and earlier were written under a third rule, **prepared later**: a
+//! branch that was prepared after a commit, according to the servers' clocks, belongs to a later
+//! use. Their decisions name the resulting records, so a replay must apply it. In later entries it
+//! has no effect ([`crate::coordinator::CLOCKS_UNRELATED`]).
 
 use super::later_uses::unended;
 use super::{Branch, CommitRecord, CommitState, CutEvent, Joining, Transaction};
-use crate::planted::{Bug, planted};
 use crate::record::{
     BranchId, HybridTime, OpId, SourceTabletId, SourceTransactionId, TransactionId,
 };
@@ -196,20 +196,27 @@ impl CommitState {
         }
     }
 
-    /// Moves the open branches of joining streams to another use, just before the transaction is
-    /// committed without waiting for those streams. Such a branch may belong to another use, which
-    /// only its outcome reveals ("rolled back"). If it commits, it is applied on its own; nothing
-    /// of the stream is visible until all such branches are decided.
-    pub(super) fn split_off_joining_branches(&mut self, id: TransactionId) {
+    /// Whether a stream is joining, and decisions do not wait for its branches to end. Nothing of
+    /// it is visible until they are all decided.
+    pub(super) fn is_unfenced(&self, stream: SourceTabletId) -> bool {
+        let joining = self.stream(stream).and_then(|record| record.joining.as_ref());
+        matches!(joining, Some(Joining::Copying | Joining::Counted))
+    }
+
+    /// Moves the open branches of the selected streams to another use, because the transaction is
+    /// committed without waiting for them. Such a branch may belong to another use, which only its
+    /// outcome reveals ("rolled back"). If it commits, it is applied on its own.
+    pub(super) fn split_off_open_branches(
+        &mut self,
+        id: TransactionId,
+        is_selected: impl Fn(&Self, SourceTabletId) -> bool,
+    ) {
         let Some(found) = self.transactions.get(id).filter(|t| t.decision.is_none()) else {
             return;
         };
-        let is_joining = |stream: SourceTabletId| {
-            let joining = self.stream(stream).and_then(|record| record.joining.as_ref());
-            matches!(joining, Some(Joining::Copying | Joining::Counted))
+        let must_move = |branch: &&Branch| {
+            !branch.ended && !branch.bystander && is_selected(self, branch.stream)
         };
-        let must_move =
-            |branch: &&Branch| !branch.ended && !branch.bystander && is_joining(branch.stream);
         let moved: Vec<Branch> = found.branches.iter().filter(must_move).cloned().collect();
         if moved.is_empty() {
             return;
@@ -255,7 +262,13 @@ impl CommitState {
         }
         self.record_position(to, stream, Some(opened), last_position);
         self.branches_moved(from);
-        self.agenda.push(to);
+        self.schedule_with_branch(to);
+    }
+
+    /// Returns every use of an ID that has not been evicted.
+    pub(crate) fn uses(&self, source: &SourceTransactionId) -> impl Iterator<Item = &Transaction> {
+        let later = self.reused.get(&source.id).into_iter().flat_map(|later| later.iter());
+        self.first_use(source).into_iter().chain(later).filter_map(|id| self.transactions.get(id))
     }
 
     /// Returns an earlier use of the transaction's ID that has not ended in every stream.
@@ -286,11 +299,60 @@ fn accepts_branch(
     prepared_at: HybridTime,
     skew_micros: u64,
 ) -> bool {
-    if planted(Bug::GidJoinsAnyUse) {
-        return transaction.decision.is_none();
-    }
     transaction.decision.is_none()
         && !transaction.doomed
+        && !transaction.is_sealed()
         && !transaction.branches.iter().any(|b| b.stream == stream && b.ended)
         && !transaction.commit.as_ref().is_some_and(|c| is_later(prepared_at, c.time, skew_micros))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::coordinator::log::{
+        ApplyingFact, CLOCKS_UNRELATED, CommitOrder, Fact, Involvement, Item, Report,
+    };
+    use crate::record::Epoch;
+
+    /// Replays a commit on one server, and a PREPARE on another whose clock shows a second more.
+    /// Returns how many uses of the gid that makes.
+    fn count_uses(clock_skew_micros: u64) -> usize {
+        let mut state = CommitState::default();
+        state.apply(&Item::Created { release: CommitOrder::Ordered });
+        state.apply(&Item::Opened { epoch: Epoch(1), owner: String::new(), clock_skew_micros });
+        let transaction = SourceTransactionId::first(b"gid");
+        let opened = OpId::new(1, 1);
+        for number in 0..2 {
+            let stream = SourceTabletId(number);
+            let time = HybridTime::from_micros(1 + u64::from(number) * 1_000_000);
+            let applying = ApplyingFact { at: opened, prepared_at: time, ..Default::default() };
+            let mut facts = vec![Fact::Branch {
+                transaction: transaction.clone(),
+                opened,
+                records: 0,
+                tablets: Vec::new(),
+                after: Vec::new(),
+                applying: Some(applying),
+            }];
+            if number == 0 {
+                facts.push(Fact::Commit {
+                    transaction: transaction.clone(),
+                    branch: Some(opened),
+                    at: OpId::new(2, 1),
+                    time,
+                    involved: Involvement::Discovered,
+                });
+            }
+            let name = number.to_string();
+            state.apply(&Item::StreamJoined { stream, name, at: HybridTime::MIN });
+            state.apply(&Item::Report(Report { stream, facts, ..Report::default() }));
+        }
+        state.uses(&transaction).count()
+    }
+
+    #[test]
+    fn only_the_entries_of_earlier_releases_are_split_by_clocks() {
+        assert_eq!(count_uses(500_000), 2);
+        assert_eq!(count_uses(CLOCKS_UNRELATED), 1);
+    }
 }

@@ -174,7 +174,11 @@ impl CommitState {
             return;
         }
         let Some(work) = self.share_of(work_item, tablet) else { return };
-        let span = work_item.transaction().and_then(|id| self.transactions.get(id)?.span.as_ref());
+        // In a group, a span's transactions are a part of one decision.
+        let span = match work_item {
+            WorkItem::Decided(id) => self.transactions.get(*id).and_then(|t| t.span.as_ref()),
+            _ => None,
+        };
         match (work, span) {
             (Work::Commit { transaction, time, branches, tablets }, Some(span)) => {
                 for ((id, time), branch) in (transaction.0..).zip(span.times(time)).zip(branches) {
@@ -223,11 +227,12 @@ impl CommitState {
         let transaction = self.transactions.get(work_item.transaction()?)?;
         let here =
             |b: &&Branch| b.tablets.contains(&tablet) && late.is_none_or(|late| b.id() == late);
-        let mut branches: Vec<BranchId> = self
-            .branches_of(work_item)
-            .filter(here)
-            .flat_map(|b| transaction.stored_branches(b))
-            .collect();
+        let mut branches: Vec<BranchId> = Vec::new();
+        for member in work_item.transactions().iter().filter_map(|id| self.transactions.get(*id)) {
+            for branch in member.branches.iter().filter(here) {
+                branches.extend(member.stored_branches(branch));
+            }
+        }
         if branches.is_empty() {
             return None;
         }
