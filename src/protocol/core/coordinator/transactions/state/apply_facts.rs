@@ -252,7 +252,7 @@ impl CommitState {
             }
         }
 
-        // In an old entry, the commit time may show that some branches belong to a later use of the gid.
+        // In an old entry, the commit time may move some branches to a later use of the gid.
         if *involved == Involvement::Discovered {
             self.split_off_later_use(id, time, branch.map(|opened| BranchId { stream, opened }));
         }

@@ -9,8 +9,8 @@
 //! - **The gid is reused**, and a branch is in the record of another use.
 //! - **The gid is unmatched:** no other server has it, and the other branches have other gids.
 //!
-//! In the last two cases, the record is *ambiguous*. Every branch is prepared before any commits, so
-//! its true branches precede its last round. It is decided together with all that could be among
+//! In the last two cases, the record is *ambiguous*. Every branch is prepared before any commits,
+//! so its true branches precede its last round. It is decided together with all that could be among
 //! them (`cuts.rs`).
 //!
 //! Waiting costs memory. When that is full, transactions are *forced*: decided without these waits,

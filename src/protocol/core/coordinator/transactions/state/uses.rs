@@ -1,8 +1,8 @@
 //! Determines which transaction a branch belongs to, when a source may reuse an ID.
 //!
 //! With a common clock the source provides the incarnation itself. A PostgreSQL gid may be reused
-//! as soon as it is resolved, and nothing in a stream says which use a PREPARE belongs to. Two rules
-//! make a guess, and `guesses` keeps a wrong one from doing harm:
+//! as soon as it is resolved, and nothing in a stream says which use a PREPARE belongs to. Two
+//! rules make a guess, and `guesses` keeps a wrong one from doing harm:
 //!
 //! - **Ended.** A transaction that is decided, has all its branches, or has an ended branch in this
 //!   stream, accepts no further branch: the PREPARE belongs to a later use. Among the uses that
