@@ -100,6 +100,9 @@ pub struct InitArgs {
     /// first copy
     #[arg(long, requires = "to")]
     take_over: bool,
+    /// Set up sources that have large objects, although those are lost with their server
+    #[arg(long)]
+    accept_large_objects: bool,
     /// The data directory in a new configuration [default: NAME-data, beside the file]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
@@ -171,6 +174,7 @@ impl InitArgs {
             new_signing_key: self.new_signing_key,
             way_back: self.way_back,
             take_over: self.take_over,
+            accept_large_objects: self.accept_large_objects,
             local_log: self.local_log,
             no_event_triggers: self.no_event_triggers,
             dry_run: self.dry_run,

@@ -68,6 +68,8 @@ pub struct InitOptions {
     pub way_back: bool,
     /// Whether to accept a replica that has rows in the sources' tables.
     pub take_over: bool,
+    /// Whether a new source may have large objects.
+    pub accept_large_objects: bool,
     pub data_dir: Option<String>,
     /// Whether the transaction log is kept in the data directory, instead of on the replica's
     /// server.

@@ -141,7 +141,19 @@ impl Plan {
         // The sources are rehearsed one after the other, because the databases of one server share
         // its roles.
         for server in &mut servers.sources {
-            let report = Box::pin(set_up_source(server, model, context, Mode::Rehearsal)).await?;
+            let mut report =
+                Box::pin(set_up_source(server, model, context, Mode::Rehearsal)).await?;
+            let is_new = servers.new_sources.iter().any(|new| new.name == server.target.name());
+            if is_new
+                && !context.options.accept_large_objects
+                && server.holds("EXISTS (SELECT FROM pg_catalog.pg_largeobject_metadata)").await?
+            {
+                report.obstacles.push(
+                    "this database has large objects, which PostgreSQL does not replicate, so they \
+                     are lost with their server; store them as bytea, or add --accept-large-objects"
+                        .to_owned(),
+                );
+            }
             plan.sources.push((server.target.label(), report));
         }
         capacity::check(servers, &mut plan.sources, context).await?;

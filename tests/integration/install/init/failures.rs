@@ -101,7 +101,12 @@ async fn a_database_or_slot_that_is_in_use_is_refused() {
     trial.init(&["--dry-run", "--take-over"], 0, &[r#"ALTER TABLE "public"."orders" OWNER TO"#]);
 
     replica.execute("DELETE FROM orders").await;
-    trial.init(&["--yes"], 0, &[]);
+    source.execute("SELECT lo_create(0)").await;
+    trial.init(&["--yes"], 1, &["has large objects", "--accept-large-objects"]);
+    assert_untouched(&source).await;
+    trial.init(&["--yes", "--accept-large-objects"], 0, &[]);
+    // Only a new source is refused.
+    trial.init(&["--yes"], 0, &["nothing to change"]);
     trial.start();
     until_followed(&trial.daemon).await;
 
