@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use untorn_api::leader::{LeaderError, StreamState};
-use untorn_api::promotion::{Promotable, PromoteAction, PromoteRequest, Report};
+use untorn_api::promotion::{Promotable, PromoteAction, PromoteRequest, Report, UnsentData};
 use untorn_api::source::SourceError;
 use untorn_api::tablet::Sources;
 use untorn_core::coordinator::Coordinator;
@@ -214,8 +214,9 @@ impl Inspector {
         let deadline = || Instant::now() + limit;
         self.read_service_to_now(deadline()).await?;
         let read = self.read_to_end(self.streams.iter().collect(), deadline()).await?;
+        let mut unsent = Vec::new();
         for context in &read {
-            self.examine(context, replica, request, &mut report).await?;
+            unsent.extend(self.examine(context, replica, request, &mut report).await?);
         }
 
         let examined_at = self.clock.now();
@@ -238,7 +239,8 @@ impl Inspector {
         report.risks.retain(|risk| seen.insert(risk.clone()));
 
         // The query is passed as a future, so that the replica chooses when it runs.
-        let received = self.query(move |coordinator, _| received(coordinator, &read, report));
+        let received =
+            self.query(move |coordinator, _| received(coordinator, &read, unsent, report));
         replica
             .promote(request, received.map(|received| received.map_err(leader_problem)).boxed())
             .await
@@ -385,16 +387,17 @@ impl Inspector {
         self.query(move |coordinator, _| coordinator.head(&name)).await.map_err(leader_problem)
     }
 
-    /// Looks for the clients of a source that responds, and records its sequences.
+    /// Looks for the clients of a source that responds, records its sequences, and returns what its
+    /// stream cannot send.
     async fn examine(
         &self,
         context: &StreamContext,
         replica: &dyn Promotable,
         request: PromoteRequest,
         report: &mut Report,
-    ) -> Result<(), Problem> {
+    ) -> Result<Option<UnsentData>, Problem> {
         let name = &context.name;
-        let Some(wal) = context.source.wal() else { return Ok(()) };
+        let Some(wal) = context.source.wal() else { return Ok(None) };
 
         // Connected clients may still write, which is a risk. The exception is a switchover's
         // preliminary check, because the switchover shuts clients out only after that.
@@ -411,7 +414,7 @@ impl Inspector {
         let sequences = probe(wal.sequences()).await;
         let Some((clients, sequences)) = clients.zip(sequences) else {
             report.risks.push(format!("the sessions and sequences of {name} could not be read"));
-            return Ok(());
+            return Ok(None);
         };
         if !clients.is_empty() && (is_handover || !request.is_switchover) {
             report.risks.push(format!(
@@ -425,7 +428,8 @@ impl Inspector {
                 report.warnings.push(format!("not replicated from {name}: {what}"));
             }
         }
-        replica.record_sequences(name, &sequences).await
+        replica.record_sequences(name, &sequences).await?;
+        Ok(probe(wal.unsent()).await)
     }
 
     /// Waits until these servers' tables have been checked after `time`, because a migration may

@@ -4,7 +4,7 @@
 //! Each possible loss is added to the report as a *risk*.
 
 use std::borrow::Cow;
-use untorn_api::promotion::{PromotedSource, Received, Report};
+use untorn_api::promotion::{PromotedSource, Received, Report, UnsentData};
 use untorn_api::tablet::Sources;
 use untorn_core::coordinator::{CommitOrder, Coordinator, CopyState, TransactionStatus};
 use untorn_core::pg_text::timestamp;
@@ -58,7 +58,12 @@ fn report_servers(coordinator: &Coordinator, read: &[String], report: &mut Repor
 
 /// Collects what the replica needs to list the transactions that it has not applied. `read` names
 /// the servers that were read to the end of their WAL.
-pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: Report) -> Received {
+pub(super) fn received(
+    coordinator: &Coordinator,
+    read: &[String],
+    unsent: Vec<UnsentData>,
+    mut report: Report,
+) -> Received {
     let state = coordinator.state();
 
     // Only the streams of a CDC service have a common clock.
@@ -88,6 +93,7 @@ pub(super) fn received(coordinator: &Coordinator, read: &[String], mut report: R
         transactions: open.flat_map(|record| record.singles()).map(Cow::into_owned).collect(),
         last_copy,
         sources: Sources::of(state),
+        unsent,
         report,
     }
 }

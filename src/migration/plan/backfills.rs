@@ -1,10 +1,8 @@
 //! Finds the objects that depend on a new column which lacks some values (rule "backfill").
 //!
-//! Old rows have NULL or another server's constant in that column. A constraint could fail on those,
-//! a policy could show a row to the wrong role, and a materialized view would keep them.
+//! Old rows have NULL or another server's constant in that column, on which a constraint could fail.
+//! Queries cannot see those values, because the table is [`crate::unreadable`] meanwhile.
 
-use crate::access::dependents::{self, words};
-use crate::catalog::Catalog;
 use crate::differences::Difference;
 use crate::object::{Id, Kind, Object, Schema};
 use crate::tokens::{pieces, tokens};
@@ -41,40 +39,6 @@ impl Backfills {
             object.clone_from(known);
             true
         });
-    }
-
-    /// Returns the views and functions that may read such a column, directly or not, and the tables
-    /// whose policies do. It compares words, and so may return too much.
-    #[must_use]
-    pub fn readers<'a>(&self, catalog: &'a Catalog) -> BTreeSet<&'a str> {
-        let mut readers = BTreeSet::new();
-        if self.0.is_empty() {
-            return readers;
-        }
-        let links = catalog.objects().filter(|(id, _)| id.kind == Kind::Parent);
-        let links = Schema(links.map(|(id, link)| (id.clone(), link.clone())).collect());
-        let mut routines = Vec::new();
-        for (id, object) in catalog.objects() {
-            if !matches!(
-                id.kind,
-                Kind::View | Kind::MaterializedView | Kind::Function | Kind::Policy
-            ) {
-                continue;
-            }
-            let used = BTreeSet::from_iter(words(&object.definition));
-            let is_used = |name: &str| words(name).last().is_none_or(|word| used.contains(&word));
-            if self.0.iter().any(|(table, columns)| {
-                links.lineage(table).into_iter().any(is_used)
-                    && columns.iter().any(|column| is_used(column))
-            }) {
-                readers.insert(id.top_name());
-                if id.kind != Kind::Policy {
-                    routines.push(id.name.as_str());
-                }
-            }
-        }
-        readers.extend(dependents::of(catalog, &routines).into_keys());
-        readers
     }
 
     /// Lists the columns themselves, whose values differ from the sources'.

@@ -25,6 +25,7 @@
 //! accept rejected rows. [`additions`] has what untorn adds to a table for its own use.
 //! [`own`] keeps the objects that the replica's users have created, and `weak_forms` has what takes
 //! the place of a violated constraint. [`settings`] has those that a source's expressions depend on.
+//! [`unreadable`] makes the queries of a table fail while the replica lacks its rows.
 //! [`failover`] covers what differs on purpose between a primary and a replica.
 
 mod access;
@@ -76,6 +77,7 @@ pub mod translation;
 mod type_names;
 mod union;
 mod unit_id;
+pub mod unreadable;
 mod watch;
 mod weak_forms;
 

@@ -41,6 +41,15 @@ pub struct SequenceValue {
     pub is_readable: bool,
 }
 
+/// The data of a source server that its stream cannot send. A promotion copies it.
+#[derive(Clone, Debug)]
+pub struct UnsentData {
+    pub server: String,
+    /// The unlogged tables that the configuration selects, as `schema.name`.
+    pub unlogged_tables: Vec<String>,
+    pub has_large_objects: bool,
+}
+
 /// What the transaction leader has received. A promotion uses it to list the transactions that the
 /// replica lacks.
 pub struct Received {
@@ -49,6 +58,8 @@ pub struct Received {
     pub sources: Sources,
     /// The entry that made the last copy visible, and its table.
     pub last_copy: Option<(LogPosition, String)>,
+    /// An entry for each PostgreSQL server that responds.
+    pub unsent: Vec<UnsentData>,
     /// The report so far, with the sources, risks and warnings filled in.
     pub report: Report,
 }

@@ -47,7 +47,7 @@ impl PostgresReplica {
         let Self { staging, servers, mut options, .. } = self;
         options.missing.follows = true;
         let targets = servers.targets().cloned().collect();
-        let follower = Follower::new(targets, (sources, selection), &options);
+        let follower = Follower::new(targets, (sources, selection), &options, Arc::clone(&staging));
         Self::assemble(Shared::new(staging, servers, options, Some(Arc::new(follower))))
     }
 

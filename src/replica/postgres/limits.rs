@@ -331,3 +331,11 @@ pub const LOST_TRANSACTION_POLL: Duration = Duration::from_millis(200);
 pub(crate) const CONFLICT_PAUSE_FACTOR: u32 = 3;
 /// How often a batch is resent during that pause.
 pub(crate) const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How many large objects one statement creates or deletes. A deletion takes a lock for each, and a
+/// server has room for about 6,000 locks by default.
+pub(crate) const LARGE_OBJECTS_AT_ONCE: usize = 1000;
+
+/// How many pages of large objects a promotion copies in one round trip. A page has 2 kB, so this
+/// is 4 MB.
+pub(crate) const LARGE_OBJECT_PAGES_AT_ONCE: i64 = 2000;

@@ -1,12 +1,12 @@
--- Describes the data that the publication $1 does not send, with one row for each kind.
+-- Describes the tables that the publication $1 does not send, except those of unsent_data.sql.
 WITH published AS (SELECT relid FROM pg_catalog.pg_get_publication_tables($1))
 SELECT pg_catalog.format('unpublished tables: %s, such as %s',
     pg_catalog.count(*), pg_catalog.min(oid::regclass::text)) AS description
 FROM pg_catalog.pg_class
-WHERE relkind = 'r' AND relpersistence <> 't' AND oid >= 16384
+WHERE relkind = 'r' AND oid >= 16384
+    AND (relpersistence = 'p'
+        OR relpersistence = 'u' AND EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'))
     AND oid NOT IN (TABLE published)
     AND relnamespace::regnamespace::text <> 'untorn'
     AND coalesce(pg_catalog.pg_partition_root(oid), 0) NOT IN (TABLE published)
 HAVING pg_catalog.count(*) > 0
-UNION ALL
-(SELECT 'large objects' FROM pg_catalog.pg_largeobject_metadata LIMIT 1)

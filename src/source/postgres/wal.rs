@@ -9,7 +9,7 @@ use crate::limits::{ARCHIVE_POLL_INTERVAL, ARCHIVE_SWITCH_AGAIN};
 use crate::postgres::error::{fatal, transient};
 use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
-use untorn_api::promotion::SequenceValue;
+use untorn_api::promotion::{SequenceValue, UnsentData};
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
 use untorn_capture::triggers::{ADMINISTRATORS, PREFIX};
@@ -41,6 +41,24 @@ impl Wal for PostgresSource {
 
     async fn sequences(&self) -> Result<Vec<SequenceValue>, SourceError> {
         self.read_sequences().await
+    }
+
+    async fn unsent(&self) -> Result<UnsentData, SourceError> {
+        let query = include_str!("unsent_data.sql");
+        let rows = self.query_followed(async |sql| sql.query_cached(query, &[]).await).await?;
+        let mut unlogged_tables = Vec::new();
+        for row in &rows {
+            let schemas: Vec<&str> = row.get("schemas");
+            let tables: Vec<&str> = row.get("tables");
+            for (schema, table) in schemas.into_iter().zip(tables) {
+                unlogged_tables.extend(self.options.tables.name_of(schema, table));
+            }
+        }
+        Ok(UnsentData {
+            server: self.target.name().to_owned(),
+            unlogged_tables,
+            has_large_objects: rows.iter().any(|row| row.get("has_large_objects")),
+        })
     }
 
     async fn unpublished(&self) -> Result<Vec<String>, SourceError> {

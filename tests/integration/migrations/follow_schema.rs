@@ -1,5 +1,6 @@
 //! `replica.follow_schema`: migrations at the sources need nobody at the replica.
 
+use crate::migrations::unreadable::{AS_UNTORN, assert_unreadable};
 use crate::tablets::cdc_source::output_text;
 use serde_json::Value;
 use untorn_support::daemon::{Daemon, binary};
@@ -54,7 +55,7 @@ impl Site {
         let queries = "SELECT format('SELECT ROW(%s)::text FROM ONLY %s',
                 string_agg(quote_ident(attname), ', '), c.oid::regclass), c.oid::regclass
             FROM pg_class c JOIN pg_attribute ON attrelid = c.oid AND attnum > 0 AND NOT attisdropped
-            WHERE relkind = 'r' AND c.oid >= 16384 GROUP BY c.oid";
+            WHERE relkind = 'r' AND relpersistence = 'p' AND c.oid >= 16384 GROUP BY c.oid";
         let mut surplus = std::collections::BTreeMap::new();
         let replica = self.replica.connect().await;
         for source in &self.sources {
@@ -560,9 +561,10 @@ async fn a_table_is_dropped_first_at_the_only_server_that_publishes_it() {
     site.sources[0].execute("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1)").await;
     site.daemon.until_green();
     site.sources[0].execute("INSERT INTO kept TABLE t; DROP TABLE t").await;
-    let left = "SELECT count(*) FROM t HAVING EXISTS (TABLE kept)";
-    assert_eq!(site.replica.until_rows(left).await, ["0"]);
+    let left = format!("{AS_UNTORN} SELECT count(*) FROM t HAVING EXISTS (TABLE kept)");
+    assert_eq!(site.replica.until_rows(&left).await, ["0"]);
     site.daemon.until_green();
+    assert_unreadable(&site.replica, "TABLE t").await;
     site.assert_rows("dropped at one").await;
 }
 

@@ -10,3 +10,4 @@ mod large_catalog;
 pub mod row_history;
 mod schema_objects;
 mod sql_file;
+pub mod unreadable;

@@ -1,6 +1,7 @@
 //! `replica.follow_schema` for the objects other than tables: each changes as it did at the source.
 
 use crate::migrations::follow_schema::{self, until_followed};
+use crate::migrations::unreadable::AS_UNTORN;
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::{Postgres, replica_programs, source_programs};
@@ -473,10 +474,12 @@ async fn converting_a_column_cuts_no_value_short() {
     )
     .await;
     site.replica
-        .execute("ALTER TABLE t ALTER city TYPE text; INSERT INTO t VALUES ('Zurich')")
+        .execute(&format!(
+            "{AS_UNTORN} ALTER TABLE t ALTER city TYPE text; INSERT INTO t VALUES ('Zurich')"
+        ))
         .await;
     site.until_difference("value too long").await;
-    assert_eq!(site.replica.execute("TABLE t").await, ["Zurich"]);
+    assert_eq!(site.replica.execute(&format!("{AS_UNTORN} TABLE t")).await, ["Zurich"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

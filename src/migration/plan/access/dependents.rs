@@ -10,7 +10,7 @@ use crate::tokens::tokens;
 use std::collections::BTreeMap;
 
 /// Splits a text into lowercase words, ignoring quotes and punctuation.
-pub(crate) fn words(text: &str) -> impl Iterator<Item = String> {
+fn words(text: &str) -> impl Iterator<Item = String> {
     let words = text.split(|letter: char| !letter.is_alphanumeric() && letter != '_');
     words.filter(|word| !word.is_empty()).map(str::to_lowercase)
 }

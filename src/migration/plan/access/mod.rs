@@ -12,7 +12,7 @@
 //! Privileges that only the replica's administrator has granted are never revoked. They are
 //! recognized by their absence from the ledger, which lists the objects that came from a source.
 
-pub(crate) mod dependents;
+mod dependents;
 pub(crate) mod grants;
 mod plan;
 
@@ -84,7 +84,6 @@ fn plan(
         catalog,
         ledger: ledger.as_deref(),
         roles: &sources.roles,
-        backfill_readers: sources.backfills.readers(catalog),
         units: OnceCell::new(),
     };
     planner.plan()
@@ -100,9 +99,7 @@ pub(crate) async fn restrict(
     may_reopen: bool,
 ) -> Result<Access, Failure> {
     let mut catalog = Arc::clone(describer.catalog());
-    let mut suspects = sources.suspects.clone();
-    suspects.extend(sources.backfills.readers(&catalog).into_iter().map(str::to_owned));
-    let mut scope = scope.with(suspects, sources, &catalog);
+    let mut scope = scope.with(sources.suspects.clone(), sources, &catalog);
     // Usually nothing differs. A plan without the ledger shows that, and needs no query.
     if plan(&scope, sources, &catalog, None).is_empty() {
         return Ok(summarize(Plan::default(), sources));

@@ -76,8 +76,6 @@ pub(super) struct Planner<'a> {
     /// If this is `None`, every object counts as followed.
     pub(super) ledger: Option<&'a Ledger>,
     pub(super) roles: &'a RoleState,
-    /// See [`crate::Backfills::readers`].
-    pub(super) backfill_readers: BTreeSet<&'a str>,
     /// An index of `catalog` on the names of its units.
     pub(super) units: OnceCell<BTreeMap<&'a str, &'a Schema>>,
 }
@@ -183,9 +181,6 @@ impl<'a> Planner<'a> {
         if self.holders(id).next().is_none() {
             return Some("the sources have dropped or renamed it".to_owned());
         }
-        if self.backfill_readers.contains(&*id.name) && self.hides_rows(id, object) {
-            return Some("it hides rows by a column that is being backfilled".to_owned());
-        }
         if let Some(name) = self.differing_setting(id, object) {
             return Some(format!(
                 "it depends on the setting {name}, which differs from a source's"
@@ -205,12 +200,6 @@ impl<'a> Planner<'a> {
             }
             _ => None,
         }
-    }
-
-    /// Whether an object is meant to keep some rows from its readers.
-    fn hides_rows(&self, id: &Id, object: &Object) -> bool {
-        has_property(self.replica, &id.name, &Aspect::RowSecurity)
-            || matches!(object.facts, Facts::View { has_barrier_option: true, .. })
     }
 
     /// Returns how the replica's object differs from one source's, if that can expose rows.

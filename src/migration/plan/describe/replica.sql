@@ -6,5 +6,10 @@ locked AS MATERIALIZED (
     WHERE mode = 'AccessExclusiveLock' AND granted AND pid IS DISTINCT FROM pg_backend_pid()
         AND database = (SELECT oid FROM pg_database WHERE datname = current_database()))
 
+-- This hides the statistics objects with which untorn makes tables unreadable.
+pg_statistic_ext AS NOT MATERIALIZED (
+    SELECT tableoid, * FROM pg_catalog.pg_statistic_ext
+    WHERE stxnamespace IS DISTINCT FROM to_regnamespace('untorn'))
+
 -- What untorn's role owns at the replica is described as having no owner.
 writer AS MATERIALIZED (SELECT oid FROM pg_roles WHERE rolname = current_user AND NOT rolsuper)

@@ -18,6 +18,7 @@ pub(crate) mod dependents;
 use crate::differences::Difference;
 use crate::object::{Id, Kind, Object};
 use crate::steps::{Build, BuildStatement};
+use crate::unreadable::IS_REFRESH;
 use serde::Deserialize;
 use untorn_pg_client::{Failure, Sql, quote};
 
@@ -107,7 +108,11 @@ impl Saved {
 
     /// Returns the background work that gives an empty materialized view its rows.
     pub(crate) fn refill(&self) -> Option<Build> {
-        let refill = format!("SELECT untorn_notes_own.refill({})", self.number);
+        let refill = format!(
+            "SELECT untorn_notes_own.refill({})
+             WHERE pg_catalog.set_config('{IS_REFRESH}', 'on', true) IS NOT NULL",
+            self.number
+        );
         (self.state == State::Empty).then(|| Build {
             id: Id::new("", Kind::MaterializedView, &self.name),
             object: Object::default(),

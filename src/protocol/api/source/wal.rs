@@ -2,7 +2,7 @@
 //! module are LSNs in the server's WAL.
 
 use super::SourceError;
-use crate::promotion::SequenceValue;
+use crate::promotion::{SequenceValue, UnsentData};
 use async_trait::async_trait;
 use tokio::time::Instant;
 
@@ -30,7 +30,10 @@ pub trait Wal: Send + Sync {
     /// Returns the current values of the database's sequences, which the stream does not carry.
     async fn sequences(&self) -> Result<Vec<SequenceValue>, SourceError>;
 
-    /// Describes the data in the database that the publication does not cover.
+    /// Lists the data that no publication can cover.
+    async fn unsent(&self) -> Result<UnsentData, SourceError>;
+
+    /// Describes the other data in the database that the publication does not cover.
     async fn unpublished(&self) -> Result<Vec<String>, SourceError>;
 
     /// Returns the roles of the other clients that are connected to the database.

@@ -1,7 +1,8 @@
 //! Keeps `untorn.backfills`, and writes the values of new columns (rule "backfill").
 //!
 //! A backfill is recorded in the transaction that adds its columns, and its progress commits after
-//! its values. So a crash or a failover of the server can only make it repeat a range.
+//! its values. So a crash or a failover of the server can only make it repeat a range. The table is
+//! unreadable from the transaction that adds its record to the one that deletes it.
 
 use crate::error::ReplicaError;
 use crate::rows::changes::ColumnarRows;
@@ -20,8 +21,10 @@ use untorn_api::comparisons::{Backfill, RepairedRow};
 use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{Alteration, Step};
 use untorn_core::record::{Cell, LogPosition, SourceTabletId, TableId};
+use untorn_pg_client::limits::AUTOVACUUM_LOCK_TIMEOUT;
 use untorn_pg_client::{Failure, Sql, quote};
 use untorn_schema::Backfills;
+use untorn_schema::unreadable::{Cause, Marks};
 
 const PUT: &str = "
     INSERT INTO untorn.backfills (table_id, stream, name, columns, position, resume, note)
@@ -108,6 +111,13 @@ pub(crate) async fn backfilled_columns(sql: &Sql) -> Result<Backfills, Failure> 
 }
 
 impl ReplicaSession {
+    /// Makes exactly the tables with a recorded backfill unreadable.
+    async fn mark_backfills(&mut self) -> Result<(), Failure> {
+        let tables = backfilled_columns(&self.sql).await?.0.into_keys().collect();
+        let marks = Marks::load(&self.sql).await?;
+        marks.set(&mut self.sql, Cause::Backfill, &tables).await
+    }
+
     /// Records the backfills that these alterations begin or change. Returns the tables that must be
     /// copied instead, each with the position of the alteration that needs that.
     pub(crate) async fn alter_backfills(
@@ -131,6 +141,9 @@ impl ReplicaSession {
             self.execute(PUT, &[&table, &stream, name, columns, &position, resume, note]).await?;
             self.records.are_findings_known = false;
         }
+        if backfills != before {
+            self.mark_backfills().await?;
+        }
         Ok(refused)
     }
 
@@ -146,10 +159,10 @@ impl ReplicaSession {
         self.records.are_findings_known = false;
         if is_finished {
             let delete = format!("DELETE FROM untorn.backfills WHERE {IS_UNCHANGED}");
-            return self
-                .execute(&delete, &[&table, &stream, &position, server_start])
-                .await
-                .map(drop);
+            self.execute(&delete, &[&table, &stream, &position, server_start]).await?;
+            // Autovacuum is probably cleaning up after the backfill, and gives way only after a while.
+            self.sql.text(&format!("SET LOCAL lock_timeout = '{AUTOVACUUM_LOCK_TIMEOUT}'")).await?;
+            return self.mark_backfills().await;
         }
         let update =
             format!("UPDATE untorn.backfills SET resume = $5, note = $6 WHERE {IS_UNCHANGED}");
@@ -169,6 +182,7 @@ impl ReplicaSession {
         let positions = column(|part| to_bigint(part.position.0));
         if !tables.is_empty() && self.execute(FORGET, &[&tables, &streams, &positions]).await? > 0 {
             self.records.are_findings_known = false;
+            self.mark_backfills().await?;
         }
         Ok(())
     }

@@ -121,6 +121,9 @@ impl CopyInstaller {
         for server in 0..session.count() {
             self.forget_departed_keys(session.at(server), &parts).await?;
         }
+        if let Some(follower) = &self.follower {
+            Box::pin(follower.mark_excluded(session, &parts)).await?;
+        }
 
         parts.retain(|part| part.is_visible);
         // The copies may replace the rows that have kept a constraint from being created.

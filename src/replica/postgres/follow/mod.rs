@@ -43,6 +43,7 @@ mod settings;
 mod stored;
 mod tried;
 mod unaltered;
+mod unsent;
 mod views;
 mod with_rows;
 
@@ -105,6 +106,7 @@ use untorn_schema::{
     Baseline, Catalog, Extent, OtherNames, Outcome, Published, SchemaInputs, SourceCatalogs, Stage,
     Watch, migrate,
 };
+use untorn_store::staging::Staging;
 
 /// The SQLSTATE of a migration that only some servers accept. Rows wait, as they do for a server
 /// that is down.
@@ -114,7 +116,8 @@ const SERVERS_DISAGREE: SqlState = SqlState::OBJECT_IN_USE;
 pub(crate) struct Follower {
     /// The replica's servers, of which there is at least one.
     pub(crate) servers: Vec<FollowedServer>,
-    source_targets: Vec<Target>,
+    pub(crate) source_targets: Vec<Target>,
+    staging: Arc<dyn Staging>,
     /// See [`ReplicaOptions::own_consumers`].
     own_consumers: Vec<String>,
     /// Whether rows that violate a unique constraint stop replication, instead of removing it.
@@ -272,6 +275,7 @@ impl Follower {
         targets: Vec<Target>,
         (sources, selection): (Vec<Target>, Arc<crate::Selection>),
         options: &ReplicaOptions,
+        staging: Arc<dyn Staging>,
     ) -> Self {
         let cancel_after = options.cancel_readers_after;
         let watches = sources.iter().map(|source| watch_of(source.clone(), &selection).into());
@@ -288,6 +292,7 @@ impl Follower {
             stored: OnceCell::new(),
             description: None.into(),
             source_targets: sources,
+            staging,
             sources: watches,
             reading_all: tokio::sync::Mutex::default(),
             read_timeout: GrowingTimeout::new(SCHEMA_READ_TIMEOUT),
@@ -459,7 +464,7 @@ impl Follower {
             (&sources, names.as_ref().map_or(Extent::Changed(baseline.as_deref()), Extent::Named));
         let migration =
             migrate(&mut session.sql, &mut describer, inputs, server.target.user(), stage);
-        let outcome = Box::pin(migration).await;
+        let mut outcome = Box::pin(migration).await;
         if let Ok(outcome) = &outcome
             && outcome.has_changed
         {
@@ -469,6 +474,15 @@ impl Follower {
             forget_layouts_of(&session.sql, &outcome.exactly_cast).await?;
             // So would a later table with the name of a dropped one.
             forget_layouts_of(&session.sql, &outcome.dropped_tables).await?;
+        }
+        // Rows become visible only after one of these stages.
+        if outcome.is_ok()
+            && matches!(stage, Stage::CaughtUp | Stage::Copies { .. } | Stage::Access)
+        {
+            let marked = self.update_marks(&mut session.sql, &sources, describer.catalog());
+            if let Err(failure) = Box::pin(marked).await {
+                outcome = Err(failure);
+            }
         }
 
         let mut schema = server.schema.lock();

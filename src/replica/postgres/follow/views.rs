@@ -9,7 +9,7 @@
 
 use super::FollowedServer;
 use super::Follower;
-use crate::comparisons::backfills::backfilled_columns;
+use crate::comparisons::backfills::load_backfills;
 use crate::limits::VIEW_RETRY_AFTER;
 use crate::locks::{DETECT_DEADLOCKS_FIRST, LockWait};
 use crate::sessions::citus;
@@ -26,6 +26,7 @@ use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
 use untorn_pg_client::login::Session;
 use untorn_pg_client::source_settings::Work;
 use untorn_pg_client::{Failure, Sql, citus_version};
+use untorn_schema::unreadable::{self, IS_REFRESH};
 use untorn_schema::{Catalog, ViewVersions, Watch};
 
 /// Records the version $2 of view $1, and forgets the views that no longer exist.
@@ -91,6 +92,7 @@ struct View {
     oid: u32,
     name: String,
     version: Vec<i64>,
+    is_populated: bool,
     /// Whether the view is populated and has a unique index, as a concurrent refresh requires.
     has_key: bool,
 }
@@ -220,7 +222,7 @@ impl FollowedServer {
             return Ok(());
         }
 
-        sql.text(DETECT_DEADLOCKS_FIRST).await?;
+        sql.text(&format!("SET {IS_REFRESH} = on; {DETECT_DEADLOCKS_FIRST}")).await?;
         let mut pending = outdated_views(&mut sql, wanted, occasion).await?;
 
         // A view that has just failed is left alone until its source refreshes it again, or the
@@ -235,20 +237,21 @@ impl FollowedServer {
         });
         pending.retain(|view| !failures.contains_key(&view.name));
 
-        // A view would keep the values that a column has before the end of its backfill.
+        let has_backfills =
+            occasion == Occasion::Replication && !load_backfills(&sql).await?.is_empty();
         let mut result = Ok(());
-        if occasion == Occasion::Replication {
-            let backfills = backfilled_columns(&sql).await?;
-            let describer = self.describer();
-            let readers = backfills.readers(describer.catalog());
-            for view in pending.extract_if(.., |view| readers.contains(&*view.name)) {
-                result = Err(Failure::connection(format!("{} waits for a backfill", view.name)));
-            }
-        }
         for (view, failure) in refresh_all(&mut sql, pending).await? {
+            // The view's rows are outdated, and the replica cannot compute newer ones.
+            let is_unreadable = failure.code == unreadable::CODE;
+            if is_unreadable && view.is_populated {
+                sql.text(&format!("REFRESH MATERIALIZED VIEW {} WITH NO DATA", view.name)).await?;
+            }
             // These errors are temporary. They fail the round, so that it is repeated, but are not
             // reported for the view.
-            if failure.is_lock_conflict() || failure.is_undefined_table() {
+            if failure.is_lock_conflict()
+                || failure.is_undefined_table()
+                || is_unreadable && has_backfills
+            {
                 result = Err(failure);
                 continue;
             }
@@ -287,12 +290,14 @@ async fn outdated_views(
         let version = wanted.and_then(|wanted| wanted.get(&name));
         let is_stale =
             occasion != Occasion::FirstUse && version.is_some() && version != known.as_ref();
-        if is_stale || !row.try_get::<_, bool>("is_populated")? {
+        let is_populated: bool = row.try_get("is_populated")?;
+        if is_stale || !is_populated {
             let version = version.cloned().unwrap_or_default();
             views.push(View {
                 oid: row.try_get("oid")?,
                 name,
                 version,
+                is_populated,
                 has_key: row.try_get("has_key")?,
             });
         }
@@ -327,7 +332,7 @@ async fn refresh_all(
 /// error.
 async fn refresh(
     sql: &mut Sql,
-    View { oid, name, version, has_key }: &View,
+    View { oid, name, version, has_key, .. }: &View,
 ) -> Result<(), Failure> {
     sql.text("BEGIN").await?;
     if citus_version(sql).await?.is_some() {

@@ -1,8 +1,9 @@
 //! Promotes the replica's servers, so that the application can use them as its primary.
 //!
 //! One transaction on each server ends replication for every untorn process, and moves the
-//! [`sequences`]. The first server's transaction also stores the [`missing`] transactions and the
-//! report. It commits last, so an interrupted promotion can simply be repeated.
+//! [`sequences`]. The first server's transaction also copies the [`unsent`] data, and stores the
+//! [`missing`] transactions and the report. It commits last, so an interrupted promotion can simply
+//! be repeated.
 //!
 //! A promotion opens its own sessions instead of taking the servers over, because it must also work
 //! if their transaction log is lost.
@@ -11,6 +12,7 @@ pub mod acknowledged;
 mod guard;
 pub(crate) mod interleave;
 pub(crate) mod jobs;
+mod large_objects;
 mod missing;
 mod next_value;
 pub mod pause;
@@ -20,6 +22,8 @@ mod series;
 pub mod side;
 mod statement;
 pub mod steps;
+mod unlogged;
+mod unsent;
 pub mod way_back;
 
 use crate::apply::Intake;
@@ -54,6 +58,7 @@ use untorn_core::record::LogPosition;
 use untorn_pg_client::own_schema::{self, Version};
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::roles::{lock_out, undo_lock_out};
+use untorn_schema::unreadable;
 use untorn_store::staging::Staging;
 
 /// Returns a row if changes are missing from a table that the replica does not have.
@@ -207,6 +212,7 @@ async fn hand_over(sql: &mut Sql, request: PromoteRequest) -> Result<Vec<String>
         warnings = open_for_writes(sql).await?;
     }
     warnings.extend(undo_lock_out(sql).await?);
+    unreadable::drop_marks(sql).await?;
     // The application is waiting during a switchover, so this is left to the later request that
     // updates the missing transactions.
     if !(request.is_switchover && request.action() == PromoteAction::WithoutLoss) {
@@ -485,7 +491,8 @@ impl Promotable for Promoter {
         let (mut sessions, progress) = self.lock_servers().await?;
         let first = &mut sessions[0];
         let earlier = first.stored_report().await?;
-        let Received { mut transactions, sources, last_copy, mut report } = received.await?;
+        let Received { mut transactions, sources, last_copy, unsent, mut report } =
+            received.await?;
         report.log_id.clone_from(&progress.log_id);
         let listed_after = self.listed_after(first, &progress).await?;
 
@@ -530,6 +537,8 @@ impl Promotable for Promoter {
         }
 
         if action != PromoteAction::UpdateMissing {
+            // The sequences are moved past the values of these rows too.
+            Box::pin(self.complete_data(&mut sessions, &unsent, action, &mut report)).await?;
             let goes_ahead = self.prepare(&mut sessions, request, &mut report).await?;
             if !goes_ahead {
                 return Ok(report);

@@ -231,8 +231,7 @@ impl Side {
         Ok(true)
     }
 
-    /// Lists the data that replicating `tables` would leave behind: other tables that may have
-    /// rows, and large objects.
+    /// Lists the tables that may have rows, and that replicating `tables` would leave behind.
     pub async fn data_outside(
         &mut self,
         tables: &BTreeSet<String>,
@@ -246,9 +245,6 @@ impl Side {
                 found.push(name);
             }
         }
-        found.extend(
-            self.text("SELECT 'large objects' FROM pg_largeobject_metadata LIMIT 1").await?,
-        );
         Ok(found)
     }
 

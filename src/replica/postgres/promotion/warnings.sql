@@ -4,7 +4,6 @@ SELECT pg_catalog.format(text, pg_catalog.count(*), pg_catalog.min(c.oid::regcla
        AS warning
 FROM pg_catalog.pg_class c, LATERAL (VALUES
     (relkind = 'm' AND NOT $2, 'materialized views need a refresh: %s, such as %s'),
-    (relkind = 'r' AND relpersistence = 'u', 'unlogged tables may be empty: %s, such as %s; a former primary has its old rows'),
     (relkind = 'r' AND pg_catalog.starts_with(relname, 'untorn_overflow_'),
      'the sources'' partition bounds differed, so these partitions have the rows of detached ones, which are now only copies: %s, such as %s'),
     (relkind = 'r' AND NOT relispartition AND pg_catalog.obj_description(c.oid, 'pg_class') = $1,

@@ -2,6 +2,7 @@
 
 use super::Site;
 use super::application::{connect, order};
+use crate::migrations::unreadable::assert_unreadable;
 use untorn_support::daemon::Daemon;
 use untorn_support::postgres::{Postgres, execute};
 use untorn_support::replica::by_hand;
@@ -118,11 +119,16 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
         replica.url("postgres")
     );
 
-    // Each of these prevents the switchover: a large object, a superuser's session, a client
-    // without `--lock-out`, and a prepared transaction.
-    source.execute("SELECT lo_create(1)").await;
-    site.run(&switchover, 1, "stays at shard-a: large objects");
-    source.execute("SELECT lo_unlink(1)").await;
+    // Each of these prevents the switchover: a large object whose OID is taken, a superuser's
+    // session, a client without `--lock-out`, and a prepared transaction.
+    as_application(
+        source,
+        "SELECT lo_from_bytea(1, 'east'); CREATE UNLOGGED TABLE cache AS SELECT 'east' AS body",
+    )
+    .await;
+    replica.execute("SELECT lo_create(1)").await;
+    site.run(&switchover, 1, "SELECT lo_unlink(1)");
+    replica.execute("SELECT lo_unlink(1)").await;
     let superuser = source.connect().await;
     site.run(&format!("{switchover} --lock-out"), 1, "an administrator cannot be locked out");
     drop(superuser);
@@ -141,7 +147,13 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     source.execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC, app").await;
     site.run(&switchover, 0, "done");
     assert_eq!(order(replica).await, Ok(3));
+    let unsent = "SELECT body, encode(lo_get(1), 'escape') FROM cache";
+    assert_eq!(replica.execute(unsent).await, ["east|east"]);
+    as_application(replica, "SELECT lo_put(1, 0, 'we'); UPDATE cache SET body = 'west'").await;
+    site.daemon.until_green();
+    assert_unreadable(source, "TABLE cache").await;
     site.run(&format!("{switchover} --to shard-a"), 0, "done");
+    assert_eq!(source.execute(unsent).await, ["west|west"]);
     site.run(&format!("{switchover} --to shard-a"), 0, "the primary is already shard-a");
     assert_eq!(order(source).await, Ok(4));
     assert_eq!(order(replica).await.unwrap_err(), "table orders is a replica");

@@ -2,6 +2,7 @@
 
 use super::{Trial, start_pair};
 use crate::migrations::follow_schema::until_followed;
+use crate::migrations::unreadable::{AS_UNTORN, assert_unreadable};
 use untorn_support::schema::definitions;
 
 /// Only an administrator can create these, and the ordinary objects between them depend on them.
@@ -104,21 +105,24 @@ async fn schemas_and_tables_are_selected() {
     trial.start();
     source.execute("CREATE TABLE audit.later (n int); CREATE TABLE shop.later AS SELECT 1").await;
     until_followed(&trial.daemon).await;
-    // The excluded table `cache` exists, but has no rows. The other schemas have no tables.
+    // The excluded table `cache` exists, but cannot be read. The other schemas have no tables.
     let state =
         "SELECT string_agg(schemaname || '.' || tablename, ' ' ORDER BY schemaname, tablename),
-            (SELECT count(*) FROM shop.t, shop.later), (SELECT count(*) FROM cache)
+            (SELECT count(*) FROM shop.t, shop.later)
         FROM pg_tables WHERE schemaname !~ 'pg_|information|untorn'";
-    assert_eq!(replica.execute(state).await, ["public.cache shop.later shop.t|1|0"]);
+    assert_eq!(replica.execute(state).await, ["public.cache shop.later shop.t|1"]);
+    assert_unreadable(&replica, "TABLE cache").await;
 
-    // A schema that is excluded later keeps its objects.
+    // A schema that is excluded later keeps its objects, whose rows become outdated.
     assert!(trial.daemon.terminate().success());
     let written = std::fs::read_to_string(trial.config()).unwrap();
     std::fs::write(trial.config(), written.replace("*_old", "shop*")).unwrap();
     trial.start();
     source.execute("CREATE VIEW marker AS SELECT 1").await;
     replica.until_rows("SELECT 1 FROM pg_views WHERE viewname = 'marker'").await;
-    assert_eq!(replica.execute(state).await, ["public.cache shop.later shop.t|1|0"]);
+    assert_unreadable(&replica, "TABLE shop.t").await;
+    let kept = replica.execute(&format!("{AS_UNTORN} {state}")).await;
+    assert_eq!(kept, ["public.cache shop.later shop.t|1"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

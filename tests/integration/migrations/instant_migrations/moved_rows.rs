@@ -4,6 +4,7 @@
 //! rows. Polling it thus yields the first observed state in which the move is visible.
 
 use crate::migrations::follow_schema::{POLLING, Site, until_followed};
+use crate::migrations::unreadable::AS_UNTORN;
 use std::collections::BTreeMap;
 use untorn_harness::init::Init;
 use untorn_support::daemon::Daemon;
@@ -34,6 +35,7 @@ pub(super) async fn start_with_keys(tables: &str, options: &[&str], keys: &str) 
 /// rows may change only together with the replica's position.
 async fn drop_while_reading(site: &Site, table: &str, remaining: i64) {
     let reader = site.replica.connect().await;
+    reader.batch_execute(AS_UNTORN).await.unwrap();
     let query = format!("SELECT position, (SELECT count(*) FROM {table}) FROM untorn.progress");
     let read = async {
         let mut counts = BTreeMap::new();
@@ -50,7 +52,7 @@ async fn drop_while_reading(site: &Site, table: &str, remaining: i64) {
     };
     let migrate = async {
         site.sources[0].execute(&format!("DROP TABLE {table}")).await;
-        let done = format!("SELECT 1 FROM {table} HAVING count(*) = {remaining}");
+        let done = format!("{AS_UNTORN} SELECT 1 FROM {table} HAVING count(*) = {remaining}");
         site.replica.until_rows(&done).await;
     };
     tokio::join!(read, migrate);
@@ -186,8 +188,8 @@ async fn a_dropped_table_loses_its_rows_although_the_migration_is_postponed() {
     source.execute(migration).await;
     site.replica.until_rows("SELECT 1 FROM orders WHERE id = 3").await;
     // The dropped table has been emptied. The table that only became unlogged keeps its row.
-    let left = "SELECT pg_relation_size('large'), count(*) FROM unlogged";
-    assert_eq!(site.replica.execute(left).await, ["0|1"], "{}", site.daemon.log());
+    let left = format!("{AS_UNTORN} SELECT pg_relation_size('large'), count(*) FROM unlogged");
+    assert_eq!(site.replica.execute(&left).await, ["0|1"], "{}", site.daemon.log());
 
     drop(reader);
     source.execute("DROP TABLE unlogged").await;
@@ -202,10 +204,8 @@ async fn a_dropped_table_leaves_no_rows_to_an_unpublished_namesake() {
     site.sources[0]
         .execute("INSERT INTO orders TABLE t; DROP TABLE t; CREATE UNLOGGED TABLE t (other int)")
         .await;
-    assert_eq!(
-        site.replica.until_rows("SELECT count(*) FROM t HAVING EXISTS (TABLE orders)").await,
-        ["0"]
-    );
+    let left = format!("{AS_UNTORN} SELECT count(*) FROM t HAVING EXISTS (TABLE orders)");
+    assert_eq!(site.replica.until_rows(&left).await, ["0"]);
 }
 
 const EVENTS: &str = "CREATE TABLE events (id int PRIMARY KEY) PARTITION BY LIST (id);

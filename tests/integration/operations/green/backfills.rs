@@ -2,6 +2,7 @@
 
 use super::setup::Setup;
 use super::site::{Site, until_true};
+use crate::migrations::unreadable::error_of;
 use tokio_postgres::Client;
 use untorn_support::postgres::execute;
 
@@ -44,6 +45,11 @@ async fn block_backfills(site: &Site, source: usize) -> Client {
 async fn until_beat(site: &Site, id: u32) {
     site.at_source(&format!("INSERT INTO beats VALUES ({id})")).await;
     until_true(site.replica(), &format!("SELECT count(*) = 1 FROM beats WHERE id = {id}")).await;
+}
+
+async fn assert_backfilling(site: &Site, query: &str) {
+    let error = error_of(site.replica(), query).await;
+    assert!(error.contains("a new column lacks its values"), "{query}: {error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -105,7 +111,7 @@ async fn a_volatile_default_is_backfilled_and_its_constraints_wait() {
     .await;
     until_true(site.replica(), "SELECT count(*) = 2 FROM untorn.backfills").await;
     until_beat(&site, 1).await;
-    assert_eq!(site.replica().execute("SELECT count(token) FROM orders").await, ["0"]);
+    assert_backfilling(&site, "SELECT count(token) FROM orders").await;
 
     // A transaction that rolls back makes its rows busy, and gives them no values.
     let writer = site.sources[1].connect().await;
@@ -142,11 +148,16 @@ async fn what_hides_or_stores_rows_by_the_column_waits_for_its_values() {
     until_true(site.replica(), IS_RECORDED).await;
     until_beat(&site, 1).await;
 
-    let readable = "SELECT string_agg(name, ' ') FROM unnest('{orders, shown, beats}'::text[]) name
-        WHERE has_table_privilege('clerk', name, 'SELECT')";
-    until_true(site.replica(), &format!("SELECT ({readable}) = 'beats'")).await;
+    for query in ["SET ROLE clerk; TABLE orders", "SET ROLE clerk; TABLE shown"] {
+        assert_backfilling(&site, query).await;
+    }
     execute(&blocker, "ROLLBACK").await;
-    until_true(site.replica(), &format!("SELECT ({readable}) = 'orders shown beats'")).await;
+    site.green("the backfill").await;
+    let shown = site
+        .replica()
+        .execute("SET ROLE clerk; SELECT count(*) FROM shown, orders WHERE orders.id = 1")
+        .await;
+    assert_eq!(shown, [ROWS.to_string()]);
     until_true(site.replica(), "SELECT relispopulated FROM pg_class WHERE relname = 'counted'")
         .await;
     until_true(site.replica(), &format!("SELECT count = {ROWS} FROM counted")).await;

@@ -227,12 +227,13 @@ async fn a_migration_or_a_rejected_row_is_a_risk() {
     let site = site(Variant::Init).await;
     // The source sends none of these rows.
     site.at_sources(
-        "SELECT lo_create(0); ALTER TABLE accounts ALTER balance TYPE int USING balance * 2",
+        "SELECT lo_create(1); ALTER TABLE accounts ALTER balance TYPE int USING balance * 2",
     )
     .await;
     let report = promote(&site, "--check", 0);
-    assert!(report["is_lossless"] == false || site.replica().execute(TOTAL).await == ["2|400"]);
-    assert!(report["warnings"].to_string().contains("large objects"), "{report:#}");
+    let risks = report["risks"].as_array().unwrap();
+    assert!(risks.len() > 1 || site.replica().execute(TOTAL).await == ["2|400"], "{report:#}");
+    assert!(report["risks"].to_string().contains("large objects"), "{report:#}");
     site.green("the migration").await;
 
     // A rejected row stops the stream. After the promotion, the stream continues into the list.

@@ -6,6 +6,7 @@ mod placements;
 mod resharding;
 
 use crate::migrations::follow_schema::until_followed;
+use crate::migrations::unreadable::AS_UNTORN;
 use crate::tablets::cdc_source::output_text;
 use futures::future::join_all;
 use untorn_harness::init::Init;
@@ -284,7 +285,7 @@ async fn the_third_table_of_a_name_does_not_inherit_rows() {
     for replica in &cluster.replicas {
         replica.until_rows("SELECT 1 FROM plans WHERE id = 9").await;
     }
-    assert_eq!(sorted_rows(&cluster.replicas, "TABLE events").await, [""; 0]);
+    assert_eq!(sorted_rows(&cluster.replicas, &format!("{AS_UNTORN} TABLE events")).await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

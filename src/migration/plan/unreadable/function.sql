@@ -1,0 +1,31 @@
+-- The planner calls this function for every query of a marked table. It is declared IMMUTABLE only for that.
+CREATE OR REPLACE FUNCTION untorn.unreadable(relation regclass, cause text) RETURNS boolean
+    IMMUTABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    -- untorn's role maintains the table, but must not compute a materialized view from it.
+    IF current_setting('untorn.is_refresh', true) IS DISTINCT FROM 'on' AND EXISTS (
+        SELECT FROM pg_proc WHERE proname = 'unreadable' AND pronamespace = 'untorn'::regnamespace
+            AND pg_get_userbyid(proowner) IN (session_user, current_setting('role')))
+    THEN
+        RETURN true;
+    END IF;
+
+    -- ANALYZE and index builds also look at a table's statistics objects, and show no rows.
+    PERFORM pg_stat_clear_snapshot();
+    IF EXISTS (SELECT FROM unnest('{ANALYZE, CLUSTER, CREATE INDEX}'::text[]) AS command,
+        pg_stat_get_progress_info(command) WHERE pid = pg_backend_pid())
+    THEN
+        RETURN true;
+    END IF;
+
+    IF cause = 'backfill' THEN
+        RAISE SQLSTATE ':code' USING
+            MESSAGE = format('table %s cannot be read while a new column lacks its values', relation),
+            HINT = 'untorn status shows the backfill. untorn recopy --table ends it sooner, with a copy.';
+    END IF;
+    RAISE SQLSTATE ':code' USING
+        MESSAGE = format('table %s is not replicated', relation),
+        DETAIL = 'It is unlogged, excluded or not published at a source.',
+        HINT = 'Read it there. To replicate it, run ALTER TABLE ... SET LOGGED, or include it with untorn init --reconcile.';
+END $$;
+GRANT EXECUTE ON FUNCTION untorn.unreadable TO PUBLIC

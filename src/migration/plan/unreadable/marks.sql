@@ -1,0 +1,8 @@
+-- Returns the marks, each with its cause and its table.
+SELECT stxname::text AS mark, pg_catalog.split_part(stxname, '_', 2) AS cause,
+    nspname::text AS schema, relname::text AS name
+FROM pg_catalog.pg_statistic_ext
+JOIN pg_catalog.pg_class c ON c.oid = stxrelid
+JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
+WHERE stxnamespace = pg_catalog.to_regnamespace('untorn')
+    AND pg_catalog.starts_with(stxname, 'unreadable_')

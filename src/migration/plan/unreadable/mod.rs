@@ -1,0 +1,206 @@
+//! Makes the queries of a table fail while the replica lacks its rows or values (rule "unreadable").
+//!
+//! A *mark* is a statistics object on a constant expression that raises an error. The planner
+//! evaluates it for every query that scans the table, also through a view, a policy, a function or
+//! a parent, and for every role. Privileges and policies would not stop a member of
+//! `pg_read_all_data` with BYPASSRLS.
+//!
+//! Unlike a view in the table's place, a mark leaves the table with its keys and dependents, so
+//! migrations need no special case, and a promotion only drops the marks. Neither creating nor
+//! dropping one waits for readers. The marks are in the schema `untorn`, which descriptions omit.
+
+use crate::catalog::{Catalog, SourceCatalogs};
+use crate::goal::Published;
+use crate::ledger::Ledger;
+use crate::migrate::is_transient;
+use crate::object::{Aspect, Id, Kind, Schema};
+use std::collections::{BTreeMap, BTreeSet};
+use tracing::warn;
+use untorn_pg_client::{Failure, Sql, quote};
+
+/// The SQLSTATE with which a query of a marked table fails.
+pub const CODE: &str = "55U00";
+
+/// The setting with which a session of untorn's role gets that error too, if it is `on`.
+pub const IS_REFRESH: &str = "untorn.is_refresh";
+
+/// Returns those of the tables $1 to which untorn has written rows.
+const WRITTEN: &str = "SELECT given AS name FROM pg_catalog.unnest($1::text[]) AS given
+    WHERE pg_catalog.to_regclass(given) IN (SELECT relation FROM untorn.relations)";
+
+/// Why a table cannot be read.
+#[derive(Clone, Copy)]
+pub enum Cause {
+    /// A source does not send its rows.
+    Unsent,
+    /// Its older rows lack their values in a new column.
+    Backfill,
+}
+
+impl Cause {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Unsent => "unsent",
+            Self::Backfill => "backfill",
+        }
+    }
+}
+
+struct Mark {
+    name: String,
+    cause: String,
+    /// The table's quoted name.
+    table: String,
+}
+
+/// The marks that a server had when they were loaded. Tables have their quoted names.
+pub struct Marks(Vec<Mark>);
+
+impl Marks {
+    pub async fn load(sql: &Sql) -> Result<Self, Failure> {
+        let mut marks = Vec::new();
+        for row in sql.query_cached(include_str!("marks.sql"), &[]).await? {
+            marks.push(Mark {
+                name: row.try_get("mark")?,
+                cause: row.try_get("cause")?,
+                table: format!("{}.{}", quote(row.try_get("schema")?), quote(row.try_get("name")?)),
+            });
+        }
+        Ok(Self(marks))
+    }
+
+    fn of(&self, cause: Cause) -> impl Iterator<Item = &Mark> {
+        self.0.iter().filter(move |mark| mark.cause == cause.name())
+    }
+
+    #[must_use]
+    pub fn tables(&self, cause: Cause) -> BTreeSet<String> {
+        self.of(cause).map(|mark| mark.table.clone()).collect()
+    }
+
+    /// Makes exactly these tables unreadable for a cause, in the open transaction.
+    pub async fn set(
+        &self,
+        sql: &mut Sql,
+        cause: Cause,
+        tables: &BTreeSet<String>,
+    ) -> Result<(), Failure> {
+        let obsolete = self.of(cause).filter(|mark| !tables.contains(&mark.table));
+        let obsolete = Vec::from_iter(obsolete.map(|mark| format!("untorn.{}", quote(&mark.name))));
+        if !obsolete.is_empty() {
+            sql.text(&format!("DROP STATISTICS {}", obsolete.join(", "))).await?;
+        }
+
+        let marked = self.tables(cause);
+        let new = Vec::from_iter(tables.difference(&marked));
+        if new.is_empty() {
+            return Ok(());
+        }
+        let rows = sql.query(include_str!("create.sql"), &[&cause.name(), &new]).await?;
+        if !rows.is_empty() {
+            sql.text(&include_str!("function.sql").replace(":code", CODE)).await?;
+        }
+        for row in rows {
+            let table: &str = row.try_get("name")?;
+            match sql.attempt(row.try_get("statement")?).await? {
+                Ok(()) => {}
+                Err(failure) if is_transient(&failure) => return Err(failure),
+                // untorn's role does not own the table, which the comparison of the schemas reports.
+                Err(Failure { message: cause, .. }) => {
+                    warn!(parent: None, table, cause, "could not make a table unreadable");
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Makes all tables readable, for a promotion.
+pub async fn drop_marks(sql: &mut Sql) -> Result<(), Failure> {
+    sql.text("DROP FUNCTION IF EXISTS untorn.unreadable(regclass, text) CASCADE").await.map(drop)
+}
+
+/// Returns those of these tables to which untorn has written rows.
+pub async fn written(sql: &mut Sql, tables: &BTreeSet<String>) -> Result<Vec<String>, Failure> {
+    let rows = sql.query(WRITTEN, &[&Vec::from_iter(tables)]).await?;
+    Ok(rows.iter().map(|row| row.try_get("name")).collect::<Result<_, _>>()?)
+}
+
+/// Returns those of these tables that came from a source, and are not the replica's own.
+pub async fn followed(
+    sql: &mut Sql,
+    tables: &BTreeSet<String>,
+) -> Result<BTreeSet<String>, Failure> {
+    if tables.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let ledger = Ledger::load(sql, Some(&tables.iter().map(String::as_str).collect())).await?;
+    let mut followed = tables.clone();
+    followed.retain(|table| ledger.has(&Id::table(table)));
+    // The ledger forgets a schema that is excluded later.
+    followed.extend(written(sql, tables).await?);
+    Ok(followed)
+}
+
+/// Returns the tables of a catalog, each with its objects.
+fn tables_of(catalog: &Catalog) -> impl Iterator<Item = (&str, &Schema)> {
+    let tables = catalog.units().filter(|(_, unit)| unit.kind() == Some(Kind::Table));
+    tables.filter_map(|(_, unit)| Some((unit.name.as_deref()?, &unit.objects)))
+}
+
+/// Everything that decides which tables need a mark for [`Cause::Unsent`].
+pub struct Coverage<'a> {
+    pub sources: &'a SourceCatalogs,
+    pub replica: &'a Catalog,
+    pub published: &'a Published,
+    /// The tables that have that mark now.
+    pub marked: &'a BTreeSet<String>,
+}
+
+impl Coverage<'_> {
+    /// Returns the replica's tables that lack a source's rows. `visible` has the tables with a copy.
+    ///
+    /// A published table gets no mark while it awaits its copy, but keeps the one that it has. One
+    /// that is unlogged at any source is incomplete, whatever the other sources send.
+    #[must_use]
+    pub fn unsent(&self, visible: &BTreeSet<String>) -> BTreeSet<String> {
+        let mut unlogged = BTreeSet::new();
+        let mut candidates = BTreeSet::from_iter(self.marked.iter().map(String::as_str));
+        for (name, objects) in self.sources.values().flat_map(|catalog| tables_of(catalog)) {
+            if objects.is_partitioned(name) {
+                continue;
+            }
+            if objects.has(&Id::property(name, Aspect::Unlogged)) {
+                unlogged.insert(name);
+                candidates.insert(name);
+            } else if !self.published.contains_key(name) {
+                candidates.insert(name);
+            }
+        }
+        if candidates.is_empty() {
+            return BTreeSet::new();
+        }
+
+        let tables = BTreeMap::from_iter(tables_of(self.replica));
+        let partitioned_parent = |name: &&str| {
+            let parent = *tables.get(*name)?.parents(name).first()?;
+            let (parent, objects) = tables.get_key_value(parent)?;
+            objects.is_partitioned(parent).then_some(*parent)
+        };
+        let mut unsent = BTreeSet::new();
+        for name in candidates.into_iter().filter(|name| tables.contains_key(name)) {
+            // A partition's rows may be sent under an ancestor's name. Units that were described at
+            // different times may form a cycle.
+            let mut lineage =
+                std::iter::successors(Some(name), partitioned_parent).take(tables.len());
+            let is_marked = self.marked.contains(name);
+            let is_sent = lineage.any(|table| {
+                visible.contains(table) || !is_marked && self.published.contains_key(table)
+            });
+            if !is_sent || unlogged.contains(name) {
+                unsent.insert(name.to_owned());
+            }
+        }
+        unsent
+    }
+}
