@@ -152,7 +152,7 @@ pub const STAGING_SERVERS_GRACE_TICKS: u32 = 10;
 pub const PARTIALS_NAMED_MAX: usize = 100;
 
 /// How long a migration may take to reach all servers. Until then, differences between them are no
-/// reason for a warning or a copy.
+/// reason for a warning.
 pub const ROLLING_MIGRATION_EXPECTED: Duration = Duration::from_secs(3600);
 
 /// The rows that the leading side reads for a table's first range, and at most for any range. If a

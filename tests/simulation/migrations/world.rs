@@ -9,7 +9,6 @@ use crate::{Notes, Variant};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use untorn_core::coordinator::{Fence, TableCopy};
-use untorn_core::limits::ROLLING_MIGRATION_EXPECTED;
 use untorn_core::record::LogPosition;
 
 const DEPLOYMENTS: usize = 3;
@@ -50,6 +49,8 @@ pub fn run(variant: Variant, seed: u64, is_traced: bool) -> Result<Counts, Strin
     let tables = world.tables;
     for deployment in 0..DEPLOYMENTS {
         let length = world.random.random_range(1..=variant.distance);
+        let schema = world.schema.clone();
+        let before = world.counts();
         let migrations = Vec::from_iter(
             (0..length).map(|_| world.schema.draw(&mut world.random, variant.kinds, tables)),
         );
@@ -64,11 +65,33 @@ pub fn run(variant: Variant, seed: u64, is_traced: bool) -> Result<Counts, Strin
         }
         world.settle()?;
         world.check_rows()?;
+        // A name that passes to another column needs a copy, unless no shard lags.
+        if !reuses_name(&schema, &migrations) {
+            world.check_copies(before)?;
+        }
         if variant.has_exclusions {
             world.exclude()?;
         }
     }
-    world.count()
+    Ok(world.counts())
+}
+
+/// Whether these migrations of a schema give a column a name that another one has had.
+fn reuses_name(schema: &Schema, migrations: &[Migration]) -> bool {
+    let mut used = Vec::new();
+    for (index, table) in schema.tables.iter().enumerate() {
+        used.extend(table.columns.iter().map(|(name, _)| (index, *name)));
+    }
+    for Migration { table, changes, .. } in migrations {
+        for change in changes {
+            let (Change::Add(name, ..) | Change::Rename(_, name)) = change else { continue };
+            if used.contains(&(*table, *name)) {
+                return true;
+            }
+            used.push((*table, *name));
+        }
+    }
+    false
 }
 
 /// Runs the given transactions, each on one of two shards, which must end with the same columns.
@@ -93,7 +116,7 @@ pub fn run_script(
     world.settle()?;
     world.schema = world.shards[0].server.schema.clone();
     world.check_rows()?;
-    world.count()
+    Ok(world.counts())
 }
 
 impl World {
@@ -201,16 +224,13 @@ impl World {
         }
     }
 
-    /// One shard undoes a migration and repeats it. Only time shows that the others will not
-    /// follow.
+    /// One shard undoes a migration and repeats it, which the others never will.
     fn stray(&mut self) -> Result<(), String> {
         let table = &self.schema.tables[0];
         let &(column, of) = table.columns.last().unwrap();
         let changes = vec![Change::Drop(column), Change::Add(column, of, OldRows::Null)];
         self.migrate(0, &Migration { table: 0, name: table.name.clone(), changes });
-        self.settle()?;
-        self.leader.micros += ROLLING_MIGRATION_EXPECTED.as_micros() as u64;
-        Ok(())
+        self.settle()
     }
 
     /// The operator excludes a column that has been replicated so far.
@@ -379,21 +399,24 @@ impl World {
             .map_or(Ok(()), |part| Err(format!("a change to {part:?} did not find its row")))
     }
 
-    fn count(&self) -> Result<Counts, String> {
-        let counts = Counts {
+    fn counts(&self) -> Counts {
+        Counts {
             migrations: self.migrations,
             backfills: self.backfills,
             row_copies: self.shards.iter().map(|shard| shard.row_copies).sum(),
             key_copies: self.shards.iter().map(|shard| shard.key_copies).sum(),
-        };
-        match self.variant.copies {
-            Some(each)
-                if counts.row_copies > each * counts.migrations
-                    || each == 0 && counts.key_copies > 0 =>
-            {
-                Err(format!("too many copies: {counts:?}"))
-            }
-            _ => Ok(counts),
         }
+    }
+
+    /// Fails if the migrations since `before` have cost more copies than the variant allows.
+    fn check_copies(&self, before: Counts) -> Result<(), String> {
+        let Some(each) = self.variant.copies else { return Ok(()) };
+        let now = self.counts();
+        if now.row_copies - before.row_copies > each * (now.migrations - before.migrations)
+            || each == 0 && now.key_copies > before.key_copies
+        {
+            return Err(format!("too many copies: {now:?} after {before:?}"));
+        }
+        Ok(())
     }
 }

@@ -95,7 +95,7 @@ const INSTANT: [Change; 13] = [
              ALTER TABLE shop.items DROP archived, ADD archived boolean DEFAULT true",
         ),
         table: FIRST_NAME,
-        free_with: FreeWith::Triggers,
+        free_with: FreeWith::TriggersAndOneSource,
     },
     Change {
         name: "renamed table",

@@ -1,8 +1,8 @@
-//! A column's name passes to another column on one server after the other, without a copy.
+//! A column's name passes to another column on one server after the other. Every row shows what its
+//! own server has under that name.
 
 use crate::migrations::follow_schema::{Site, until_followed};
 
-/// In every row, the second column is 1 and the third is 2, whatever they are called.
 const TABLES: &str = "
     CREATE TABLE keyed (id int PRIMARY KEY, x int NOT NULL CHECK (x = 1), y bigint);
     CREATE INDEX by_x ON keyed (x);
@@ -30,35 +30,25 @@ impl Site {
         }
     }
 
-    /// Asserts that these two of the replica's columns have the values 1 and 2, and that no row is
-    /// missing.
-    async fn assert_places(&self, columns: &str) {
+    /// Asserts that each server's rows have its values under its names, and that no row is missing.
+    async fn assert_names(&self, case: &str) {
         self.daemon.until_green();
-        for name in NAMES {
-            let found =
-                self.replica.execute(&format!("SELECT DISTINCT {columns} FROM {name}")).await;
-            assert_eq!(found, ["1|2"], "{name}: {columns}\n{}", self.daemon.log());
-        }
-        assert_eq!(self.replica.execute("SELECT DISTINCT * FROM first").await, ["1"]);
-        self.assert_verified(columns).await;
+        self.assert_rows(case).await;
+        self.assert_verified(case).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolled_swap_or_replacement_copies_nothing() {
+async fn a_rolled_swap_or_replacement_keeps_the_values_of_servers_that_lag() {
     let mut site = Site::start(3, TABLES).await;
     site.write_everywhere().await;
     site.daemon.until_green();
-    let before = site.copies();
-    let files = site.files().await;
 
-    // Each migration comes with the resulting names of the second and third column. The second
-    // server always migrates while the daemon is down.
-    let in_two_steps =
-        "ALTER TABLE @ RENAME y TO y_old; COMMIT; ALTER TABLE @ ADD y smallint DEFAULT 3;";
-    for (migration, columns) in
-        [(SWAP, "y, x"), (REPLACE, "y, x_old"), (in_two_steps, "y_old, x_old")]
-    {
+    // The second server always migrates while the daemon is down.
+    let through_successor =
+        "ALTER TABLE @ ADD wide numeric NOT NULL DEFAULT 0; UPDATE @ SET wide = id;
+        ALTER TABLE @ DROP x; ALTER TABLE @ RENAME wide TO x;";
+    for migration in [SWAP, REPLACE, through_successor] {
         for server in 0..3 {
             if server == 1 {
                 site.daemon.kill();
@@ -70,13 +60,10 @@ async fn a_rolled_swap_or_replacement_copies_nothing() {
             if server == 1 {
                 site.daemon.start();
             }
-            site.assert_places(columns).await;
+            site.assert_names(migration).await;
         }
         until_followed(&site.daemon).await;
-        site.assert_rows(migration).await;
-        site.assert_no_copy(before, migration);
     }
-    assert_eq!(site.files().await, files);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -84,14 +71,13 @@ async fn a_server_that_lags_may_be_copied_or_migrate_in_another_way() {
     let site = Site::start(2, TABLES).await;
     site.write_everywhere().await;
     site.sources[0].execute(&for_all_tables(SWAP)).await;
-    site.assert_places("y, x").await;
+    site.assert_names("one swap").await;
 
-    // The second server still has the old names, so its copy must be translated too.
     assert!(site.daemon.admin_command(&["recopy", "--server", "shard-b"]).status.success());
     for _ in 0..10 {
         site.write_everywhere().await;
     }
-    site.assert_places("y, x").await;
+    site.assert_names("a copy").await;
 
     // The stream sends these rows before any reading shows their names.
     let swap = for_all_tables(&format!("{WRITE} {SWAP} {WRITE}"));
@@ -99,15 +85,14 @@ async fn a_server_that_lags_may_be_copied_or_migrate_in_another_way() {
     site.sources[1].execute("COMMIT PREPARED 'p'").await;
     site.write_everywhere().await;
     until_followed(&site.daemon).await;
-    site.assert_places("y, x").await;
+    site.assert_names("both swaps").await;
 
     // The second server gets the same names by another migration.
     site.sources[0].execute(&for_all_tables(REPLACE)).await;
-    site.assert_places("y, x_old").await;
+    site.assert_names("one replacement").await;
     site.sources[1]
         .execute(&for_all_tables("ALTER TABLE @ ADD x_old bigint; UPDATE @ SET x_old = 7;"))
         .await;
     site.write_everywhere().await;
-    site.daemon.until_green();
-    site.assert_verified("another migration").await;
+    site.assert_names("another migration").await;
 }

@@ -49,7 +49,7 @@ impl Coordinator {
         for table in tables {
             self.copy_requests().request_copy(now, stream, &table.name, OpId::ZERO, OldRows::Hide);
             let reading = Reading { stream, flushed: start, is_noted: false };
-            let mut verdict = self.judge(now).judge_reading(reading, table);
+            let mut verdict = self.judge().judge_reading(reading, table);
             verdict.copies.retain(|need| need.stream != stream);
             // Readers see nothing of this stream yet, so only a change of their table concerns
             // them.

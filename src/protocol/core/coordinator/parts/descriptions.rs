@@ -51,7 +51,7 @@ impl Coordinator {
         info: &RelationInfo,
     ) -> Promise<TableSchema> {
         self.check_drop_notes(now);
-        let (schema, verdict) = self.judge(now).judge_sent(stream, name, columns, info);
+        let (schema, verdict) = self.judge().judge_sent(stream, name, columns, info);
         let is_repeatable = verdict.copies.is_empty()
             && !verdict.items.iter().any(|item| matches!(item, Item::Table { .. }));
         let early = self.log.promise(schema);
@@ -75,7 +75,7 @@ impl Coordinator {
         columns: Vec<Column>,
         copied: Option<&CopiedRelation>,
     ) -> Promise<TableSchema> {
-        let (schema, verdict) = self.judge(now).judge_copied(stream, name, columns, copied);
+        let (schema, verdict) = self.judge().judge_copied(stream, name, columns, copied);
         self.carry_out_unread(now, verdict);
         self.log.promise(schema)
     }
@@ -89,9 +89,7 @@ impl Coordinator {
         name: &str,
         columns: Vec<Column>,
     ) -> Promise<bool> {
-        if self.judge(now).is_ahead_of_readings(name, &columns)
-            && !planted(Bug::UnreadColumnsLogged)
-        {
+        if self.judge().is_ahead_of_readings(name, &columns) && !planted(Bug::UnreadColumnsLogged) {
             return self.log.promise(false);
         }
         let TableSchema { table, version, .. } = self.handle_table(now, name, columns, None).value;
@@ -109,7 +107,7 @@ impl Coordinator {
     ) -> Promise<()> {
         self.check_drop_notes(now);
         if self.settings.follows_schema && self.commits().active_stream(stream).is_ok() {
-            for item in self.judge(now).record_drops(stream, notes) {
+            for item in self.judge().record_drops(stream, notes) {
                 self.log.add(now, item);
             }
         }
@@ -119,7 +117,7 @@ impl Coordinator {
     /// Copies the awaited parts whose rows relied on notes that have turned out to be missing or
     /// forged.
     pub(super) fn check_drop_notes(&mut self, now: HybridTime) {
-        let judge = self.judge(now);
+        let judge = self.judge();
         let mut verdicts = Vec::new();
         for awaited in &self.state().parts.holds.awaited {
             if let Awaited::Table(table) = awaited {

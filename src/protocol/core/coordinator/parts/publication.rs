@@ -84,7 +84,7 @@ impl Coordinator {
         let mut verdicts = Vec::new();
         let mut empty = BTreeSet::new();
         for table in tables {
-            let judge = self.judge(now);
+            let judge = self.judge();
             let mut verdict = judge.judge_reading(reading, table);
             let copy = self.state().table_copy(stream, &table.name);
             if copy.is_none() && judge.allows_empty_copy(table) {
@@ -145,10 +145,10 @@ impl Coordinator {
         tables: &'a [PublishedTable],
     ) -> Cow<'a, [PublishedTable]> {
         let stream = reading.stream;
-        let mut renames = self.judge(now).judge_names(stream, tables);
+        let mut renames = self.judge().judge_names(stream, tables);
         while !renames.alterations.is_empty() {
             self.log_renames(now, reading, renames);
-            renames = self.judge(now).judge_names(stream, tables);
+            renames = self.judge().judge_names(stream, tables);
         }
         // The remaining tables are copied under their new names, where the stream must then write.
         if renames.is_incomplete && self.replacement_rules().replaces_tables() {

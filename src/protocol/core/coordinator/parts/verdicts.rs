@@ -54,7 +54,7 @@ impl Coordinator {
         self.settings.follows_schema && self.replacement_rules().replaces_tables()
     }
 
-    pub(super) fn judge(&self, now: HybridTime) -> Judge<'_> {
+    pub(super) fn judge(&self) -> Judge<'_> {
         let state = self.state();
         let Settings { follows_schema, read_directly, backfills, .. } = self.settings;
         let replica = Abilities {
@@ -66,7 +66,7 @@ impl Coordinator {
             renames_labels: state.live_streams().count() == 1
                 && state.commits.commit_order == CommitOrder::Ordered,
         };
-        Judge { tables: &state.tables, others: state, replica, now }
+        Judge { tables: &state.tables, others: state, replica }
     }
 
     /// Carries out the verdicts on the tables of a reading.
@@ -136,7 +136,7 @@ impl Coordinator {
     ) -> Promise<()> {
         let state = self.state();
         if state.table_copy(stream, table).is_some_and(|copy| copy.is_complete()) {
-            let verdict = self.judge(now).instead_of_backfill(stream, table);
+            let verdict = self.judge().instead_of_backfill(stream, table);
             self.carry_out_unread(now, verdict);
         }
         self.log.promise(())

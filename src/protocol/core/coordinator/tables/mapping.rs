@@ -68,7 +68,7 @@ pub struct MappedColumn {
     /// The column that an earlier server added for the same migration, and had already dropped
     /// again.
     pub(crate) repeats: Option<ColumnId>,
-    /// When a server's column was last matched with this one although it could have been another.
+    /// Unused, but part of the stored format.
     pub(crate) guessed_at: Option<HybridTime>,
 }
 
@@ -107,7 +107,7 @@ pub struct TableMapping {
     pub labels: Option<Labels>,
     /// Set if a change of the key was followed without a copy.
     pub key: Option<ChangedKey>,
-    /// Since when servers whose definitions look alike have meant different columns by one name.
+    /// Unused, but part of the stored format.
     pub(crate) disputed_since: Option<HybridTime>,
     pub(crate) earlier: EarlierNames,
 }
@@ -160,6 +160,20 @@ impl TableMapping {
     pub(super) fn find(&self, name: &str, matches: impl Fn(&MappedColumn) -> bool) -> ColumnId {
         let listed = self.columns.iter().find(|(_, column)| matches(column));
         listed.map_or_else(|| self.earlier.id(name), |(id, _)| id.clone())
+    }
+
+    /// Whether two servers mean different columns by one name. Only a stored mapping can have that
+    /// state, which the next reading ends.
+    pub(super) fn has_disputed_name(&self) -> bool {
+        let mut ids = BTreeMap::new();
+        for (id, column) in &self.columns {
+            for name in column.attributes.values().filter_map(|own| own.name.as_ref()) {
+                if *ids.entry(name).or_insert(id) != id {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Returns the values for rows that lack a column, each with the replica's name of the column.

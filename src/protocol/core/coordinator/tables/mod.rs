@@ -103,7 +103,6 @@ pub(super) struct Judge<'a> {
     pub(super) tables: &'a Tables,
     pub(super) others: &'a dyn Surroundings,
     pub(super) replica: Abilities,
-    pub(super) now: HybridTime,
 }
 
 impl<'a> Judge<'a> {

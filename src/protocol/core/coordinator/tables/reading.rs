@@ -84,13 +84,12 @@ impl Judge<'_> {
     }
 
     fn is_unchanged(&self, known: &SourceTable, table: &PublishedTable) -> bool {
-        let disputed_since =
-            self.tables.mappings.get(&table.name).and_then(|mapping| mapping.disputed_since);
+        let mapping = self.tables.mappings.get(&table.name);
         known.read.relation == table.relation
             && !known.history.has_unplaced_rows
             && known.read.columns.iter().filter(|column| known.is_live(column)).eq(&table.columns)
             && known.scope().is_confirmed_by(&table.scope)
-            && !disputed_since.is_some_and(|since| Columns::is_overdue(since, self.now))
+            && !mapping.is_some_and(TableMapping::has_disputed_name)
     }
 
     /// Whether a new table can start with an empty copy. Its first rows may lack a column, and must
@@ -184,7 +183,7 @@ impl Change<'_> {
 
     /// Follows the columns by their attribute numbers, and returns this server's.
     fn follow_columns(&mut self) -> Vec<ServerColumn> {
-        let Reading { stream, is_noted, .. } = self.reading;
+        let stream = self.reading.stream;
         let table = self.table;
         if self.is_same_table() {
             self.follow_labels();
@@ -193,12 +192,11 @@ impl Change<'_> {
         let mut columns = before.clone();
         let dropped = self.newly_dropped();
         if self.is_same_table() {
-            let has_unseen = dropped.iter().any(|number| self.known.read.column(*number).is_none());
-            columns.update(table, has_unseen && !is_noted);
+            columns.update(table);
         } else {
             columns.appear(table);
         }
-        let rematched = columns.settle_disputes(&mut self.mapping.disputed_since);
+        let rematched = columns.settle_disputes();
 
         if self.is_same_table() {
             let reason = columns.follow_values(&before, &self.explained, table, &mut self.unfilled);
@@ -369,7 +367,7 @@ impl Change<'_> {
         // IDs from the time when the table was followed cannot be maintained any more.
         let is_same = self.is_same_table()
             && table.columns.iter().all(|column| self.known.read.columns.contains(column));
-        if self.mapping.columns.is_empty() || is_same && self.mapping.disputed_since.is_none() {
+        if self.mapping.columns.is_empty() || is_same && !self.mapping.has_disputed_name() {
             return;
         }
         let source_names = std::mem::take(&mut self.mapping.source_names);

@@ -6,7 +6,7 @@
 
 use super::values::{are_alike, old_value};
 use super::{Columns, ServerColumn, live};
-use crate::coordinator::tables::{ColumnId, MappedColumn, PublishedColumn, PublishedTable};
+use crate::coordinator::tables::{ColumnId, PublishedColumn, PublishedTable};
 use crate::planted::{Bug, planted};
 
 /// Another server's column, which may be the same as a new one.
@@ -65,9 +65,8 @@ impl Columns {
         best.into_iter().flat_map(live).map(|column| column.id.clone()).collect()
     }
 
-    /// Takes a later reading of the same table. `has_gaps` says that columns may have been added
-    /// and dropped unseen.
-    pub(crate) fn update(&mut self, table: &PublishedTable, has_gaps: bool) {
+    /// Takes a later reading of the same table.
+    pub(crate) fn update(&mut self, table: &PublishedTable) {
         for mut column in std::mem::take(self.own_mut()) {
             column.is_live = false;
             if let Some(read) = table.column(column.read.number) {
@@ -81,10 +80,7 @@ impl Columns {
         }
         for read in &table.columns {
             if self.own().iter().all(|known| known.read.number != read.number) {
-                let id = self.add(table, read);
-                if has_gaps && self.others().next().is_some() {
-                    self.get_mut(&id).guessed_at = Some(self.now);
-                }
+                self.add(table, read);
             }
         }
         self.own_mut().sort_by_key(|column| column.read.number);
@@ -110,21 +106,13 @@ impl Columns {
         prefer(&mut candidates, |candidate| candidate.is_alike);
         // The other server has added the column twice, or has undone its migration and repeated it.
         // Taking the live column is right in the second case, and `disputes` notices the first.
-        let origin = candidates.first().map(|first| self.origin(&first.id));
-        let is_guess = candidates.iter().any(|other| Some(self.origin(&other.id)) != origin)
-            && candidates.iter().any(|candidate| !candidate.is_live);
         if candidates.iter().any(|candidate| candidate.has_name) {
             candidates.retain(|candidate| candidate.is_live);
         }
 
         let oldest =
             candidates.into_iter().min_by_key(|candidate| (candidate.number, !candidate.is_live));
-
-        // With another attribute number, one of the servers has had a column that no reading
-        // showed. With another type or default, it may be the column of a later migration.
-        let differs = |oldest: &Candidate| oldest.number != read.number || !oldest.is_alike;
-        let is_guess = is_guess || oldest.as_ref().is_some_and(differs);
-        let id = match oldest {
+        match oldest {
             Some(Candidate { id, is_live: true, .. }) => id,
             Some(Candidate { id: dropped, .. }) => self.repeat(&dropped, &read.name),
             None => {
@@ -132,23 +120,17 @@ impl Columns {
                 self.new_names.push((id.clone(), read.name.clone()));
                 id
             }
-        };
-        if is_guess {
-            self.get_mut(&id).guessed_at = Some(self.now);
         }
-        id
     }
 
     /// Creates a column in place of a dropped one, which the replica may have dropped too.
     fn repeat(&mut self, dropped: &ColumnId, name: &str) -> ColumnId {
         let origin = self.origin(dropped).clone();
-        let MappedColumn { source_names, guessed_at, .. } = self.get_mut(dropped).clone();
+        let source_names = self.get_mut(dropped).source_names.clone();
         let id = self.create(name);
         let column = self.get_mut(&id);
         column.repeats = Some(origin);
         column.source_names = source_names;
-        // After a wrong match, a server may have had the dropped column under another ID.
-        column.guessed_at = guessed_at;
         id
     }
 

@@ -1,17 +1,17 @@
 //! One table's columns at all servers, and what a reading of one server changes about them.
 //!
 //! A server's column gets its ID when it first appears (`matching`), and keeps it under any name.
-//! The replica's names are derived from the servers' (`naming`). `disputes` corrects a wrong match.
+//! The replica's names are derived from the servers' (`naming`). If servers would mean different
+//! columns by one name, `disputes` matches them by name instead, which needs a copy.
 //!
 //! # Example
 //!
-//! Servers A and B run `RENAME price TO old; ADD price int`, one after the other:
+//! A table's only server runs `RENAME price TO old; ADD price int`:
 //!
-//! | migrated | ID `price` | ID `price#2` | the replica |
+//! | | ID `price` | ID `price#2` | the replica |
 //! |---|---|---|---|
-//! | neither | attribute 2 of both | | has `price` |
-//! | A | attribute 2 of both | attribute 3 of A | renames it to `old`, and adds `price` |
-//! | both | attribute 2 of both | attribute 3 of both | does nothing |
+//! | before | attribute 2 | | has `price` |
+//! | after | attribute 2 | attribute 3 | renames it to `old`, and adds `price` |
 
 mod disputes;
 mod matching;
@@ -21,7 +21,7 @@ mod values;
 pub(super) use values::{FIRST_USER_OID, prints_alike};
 
 use super::{Attribute, ColumnId, Judge, MappedColumn, PublishedColumn, SourceTable, TableMapping};
-use crate::record::{HybridTime, SourceTabletId};
+use crate::record::SourceTabletId;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A column that a server has, or has dropped.
@@ -60,7 +60,6 @@ impl SourceTable {
 pub(super) struct Columns {
     /// The server whose description is being judged.
     stream: SourceTabletId,
-    now: HybridTime,
     pub(super) servers: BTreeMap<SourceTabletId, Vec<ServerColumn>>,
     all: BTreeMap<ColumnId, MappedColumn>,
     /// The names that no server has had for these columns before this description.
@@ -103,7 +102,7 @@ impl Columns {
                 }
             }
         }
-        Self { stream, now: judge.now, servers, all, new_names: Vec::new(), unaccounted }
+        Self { stream, servers, all, new_names: Vec::new(), unaccounted }
     }
 
     /// Writes the columns to a mapping, without what is implicit.
