@@ -24,9 +24,10 @@ pub const CODE: &str = "55U00";
 /// The setting with which a session of untorn's role gets that error too, if it is `on`.
 pub const IS_REFRESH: &str = "untorn.is_refresh";
 
-/// Returns those of the tables $1 to which untorn has written rows.
-const WRITTEN: &str = "SELECT given AS name FROM pg_catalog.unnest($1::text[]) AS given
-    WHERE pg_catalog.to_regclass(given) IN (SELECT relation FROM untorn.relations)";
+/// Returns those of the tables $1 to which untorn has written rows. It resolves no name, because a
+/// table of the replica's own may be in a schema that untorn's role cannot use.
+const WRITTEN: &str = "SELECT DISTINCT name FROM untorn.relations
+    WHERE name = ANY ($1) AND EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation)";
 
 /// Why a table cannot be read.
 #[derive(Clone, Copy)]

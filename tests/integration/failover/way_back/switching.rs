@@ -150,7 +150,7 @@ async fn a_running_installation_gets_a_way_back_and_refusals_change_nothing() {
     let unsent = "SELECT body, encode(lo_get(1), 'escape') FROM cache";
     assert_eq!(replica.execute(unsent).await, ["east|east"]);
     as_application(replica, "SELECT lo_put(1, 0, 'we'); UPDATE cache SET body = 'west'").await;
-    site.daemon.until_green();
+    source.until_rows("SELECT 1 FROM pg_statistic_ext").await;
     assert_unreadable(source, "TABLE cache").await;
     site.run(&format!("{switchover} --to shard-a"), 0, "done");
     assert_eq!(source.execute(unsent).await, ["west|west"]);
