@@ -410,14 +410,18 @@ async fn a_view_that_lacks_one_servers_values_is_reported() {
     let schema = "CREATE TABLE t (id int PRIMARY KEY, price int, new_price bigint);
         INSERT INTO t VALUES (inet_server_port(), 100, 100); CREATE VIEW v AS SELECT id, new_price AS price FROM t";
     let site = Site::start_with(sources, schema).await;
-    // A renamed column has the same values on both servers, so the view stays complete.
+    // The second server's view still reads a name that the first server has given up.
     let swap = "ALTER TABLE t DROP price; ALTER TABLE t RENAME new_price TO price";
-    for source in &site.sources {
-        source.execute(swap).await;
-        site.daemon.until_green();
-        assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
-    }
+    site.sources[0].execute(swap).await;
+    site.daemon
+        .until_status("the view", |status| {
+            status["replication"]["troubles"].to_string().contains("view")
+        })
+        .await;
+    assert_eq!(site.replica.execute("SELECT sum(price) FROM t").await, ["200"]);
+    site.sources[1].execute(swap).await;
     until_followed(&site.daemon).await;
+    assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
 
     // Here, the first server's view moves to a column that the second server lacks.
     let swap = "ALTER TABLE t ADD cents bigint; UPDATE t SET cents = price;

@@ -29,26 +29,26 @@ fn check(copies: u64, script: &[(usize, &[Change])]) {
 }
 
 #[test]
-fn one_shard_is_copied_after_its_swap() {
-    check(2, &[(0, &[&SWAP[..], &[RewriteKey]].concat()), (1, &SWAP)]);
+fn each_shard_is_copied_after_its_swap() {
+    check(4, &[(0, &[&SWAP[..], &[RewriteKey]].concat()), (1, &SWAP)]);
 }
 
 #[test]
 fn one_shard_undoes_a_replacement() {
-    check(0, &[(0, &REPLACE), (0, &UNDO)]);
-    check(2, &[(0, &REPLACE), (0, &[&UNDO[..], &[RewriteKey]].concat())]);
+    check(4, &[(0, &REPLACE), (0, &UNDO)]);
+    check(4, &[(0, &REPLACE), (0, &[&UNDO[..], &[RewriteKey]].concat())]);
 }
 
 #[test]
 fn one_shard_replaces_a_column_and_the_other_casts_it() {
-    check(3, &[(0, &REPLACE), (1, &[Rewrite("c")]), (0, &[Backfill("c", "1".into()), Drop("d")])]);
+    check(4, &[(0, &REPLACE), (1, &[Rewrite("c")]), (0, &[Backfill("c", "1".into()), Drop("d")])]);
 }
 
 #[test]
 fn shards_divide_a_replacement_into_different_transactions() {
     let begin = [Rename("c", "d"), Add("c", Int, Null)];
     let finish = [Backfill("c", "1".into()), Drop("d")];
-    check(2, &[(0, &[&begin[..], &finish].concat()), (1, &begin), (1, &finish)]);
+    check(4, &[(0, &[&begin[..], &finish].concat()), (1, &begin), (1, &finish)]);
 }
 
 #[test]

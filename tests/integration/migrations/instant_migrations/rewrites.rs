@@ -368,7 +368,7 @@ async fn a_rolled_rewrite_of_keys_or_names_copies_each_row_once() {
     for (migration, rows) in [
         ("ALTER TABLE t ALTER id TYPE bigint USING id + 300", 30),
         ("ALTER TABLE t RENAME note TO remark; ALTER TABLE t ADD r float8 DEFAULT random()", 30),
-        ("ALTER TABLE t DROP n; ALTER TABLE t ADD n int; UPDATE t SET n = id WHERE id % 5 = 0", 0),
+        ("ALTER TABLE t DROP n; ALTER TABLE t ADD n int; UPDATE t SET n = id WHERE id % 5 = 0", 30),
         ("ALTER TABLE t ALTER state DROP DEFAULT, ALTER state TYPE int USING length(state)", 30),
         // The column's first default would not fit its type now.
         ("ALTER TABLE t DROP state", 0),

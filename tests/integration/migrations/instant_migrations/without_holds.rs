@@ -34,7 +34,7 @@ async fn migrations_need_no_more_copies_and_readers_pass_those() {
 
     // The switch changes in either direction while only one shard has migrated.
     for (migration, hold) in [
-        ("ALTER TABLE t RENAME note TO memo; ALTER TABLE t ADD note int DEFAULT 7", true),
+        ("ALTER TABLE t RENAME note TO memo; ALTER TABLE t ADD extra int DEFAULT 7", true),
         ("ALTER TABLE t RENAME memo TO label; ALTER TABLE log RENAME TO events", false),
     ] {
         site.migrate_and_write(0, migration).await;
