@@ -9,10 +9,10 @@
 //! prepared there, and that U has committed on server B. All branches are prepared before any
 //! commits, so a branch of T on B precedes U's commit in B's stream.
 //!
-//! That takes U for one transaction. If its gid may not be unique, it therefore counts only while
-//! no gid is seen to be reused, and the servers' clocks do not contradict the order. Without
-//! evidence, transactions wait until memory is full, and are then decided under a hold
-//! (`stalls.rs`).
+//! That takes U for one transaction. If its gid may not be unique, it therefore counts only if all
+//! its branches have committed, no gid is seen to be reused, and the servers' clocks do not
+//! contradict the order. Without evidence, transactions wait until memory is full, and are then
+//! decided under a hold (`stalls.rs`).
 
 use super::staging_limit::Pause;
 use super::state::{Branch, CommitState, Round, StartPhase, Transaction};
@@ -61,7 +61,8 @@ fn progress(state: &CommitState) -> Vec<Progress> {
             };
             progress.time = progress.time.max(time);
             let is_guessed = transaction.guess.is_some();
-            if !branch.ended || commit.is_none() || is_guessed && may_confuse_uses {
+            let is_doubtful = || may_confuse_uses || branches.iter().any(|b| !b.ended);
+            if !branch.ended || commit.is_none() || is_guessed && is_doubtful() {
                 continue;
             }
             progress.is_guessed |= is_guessed;
