@@ -134,9 +134,6 @@ pub const RESPONSE_VALID_FOR: Duration = Duration::from_secs(4);
 pub const VISIBILITY_WAIT: Duration = Duration::from_secs(2);
 /// How often a stream checks whether a schema change has become visible.
 pub const VISIBILITY_POLL: Duration = Duration::from_millis(10);
-/// The longest wait for visibility if the source needs untorn as a synchronous standby. The commit
-/// is then itself waiting for the stream.
-pub const VISIBILITY_WAIT_AS_STANDBY: Duration = Duration::from_millis(100);
 
 /// How long a copy first waits for the open transactions that have written to its table. Then the
 /// other tables are copied, and those transactions are reported.

@@ -73,10 +73,7 @@ impl<'a> Pull<'a> {
         stream: Box<dyn Stream>,
     ) -> Self {
         // Without notes, a transaction that is read again may meet other definitions of its tables.
-        // If the source's commits wait for untorn, nothing may delay an acknowledgement.
-        let may_be_volatile = stream.has_notes()
-            && opened.commit_order == CommitOrder::Ordered
-            && !puller.context.source.delays_commits();
+        let may_be_volatile = stream.has_notes() && opened.commit_order == CommitOrder::Ordered;
         let mut replica = None;
         if may_be_volatile {
             replica = VolatileReplica::among(tablets, opened.stream);
@@ -121,9 +118,9 @@ impl<'a> Pull<'a> {
             }
 
             // A run waits for its turn so that it collects more records. That is useless if it is
-            // full, and harmful if a shutdown or the source's commits wait for it.
+            // full, and harmful if a shutdown waits for it.
             let pace_changed = pace.changed();
-            let cycle = pace.cycle().filter(|_| !drain && !context.source.delays_commits());
+            let cycle = pace.cycle().filter(|_| !drain);
             self.turn.follow(cycle, pace.spread(), &mut *self.stream);
             let now = Instant::now();
             if self.turn.is_due(now) || !self.can_accept_event() || !budget.may_pull(*index) {

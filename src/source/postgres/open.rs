@@ -47,6 +47,8 @@ struct Connected {
     server: ServerInfo,
     session: ReplicationSession,
     identity: ServerIdentity,
+    /// The server's `synchronous_standby_names`.
+    standbys: String,
 }
 
 /// The WAL positions from which a stream resumes.
@@ -89,7 +91,7 @@ impl PostgresSource {
         let to_error = |failure| self.source_error(&failure);
 
         // Check that this server and its slot continue where the transaction log ends.
-        let Connected { notes, mut citus, server, mut session, identity } =
+        let Connected { notes, mut citus, server, mut session, identity, standbys } =
             self.connect_for_stream(catalog.as_ref()).await?;
         let Continuation { encoded_identity, start } =
             self.check_continuation(&mut session, &server, &identity, &resume).await?;
@@ -127,6 +129,7 @@ impl PostgresSource {
             None => Positions::default(),
         });
         positions.set_reached(resumed_at);
+        positions.set_standby_names(&standbys);
         let (sender, groups) = mpsc::channel(FRAME_GROUPS);
         let connection = Connection {
             target: self.target.clone(),
@@ -210,13 +213,11 @@ impl PostgresSource {
                 sql.shared_text("SHOW synchronous_standby_names"),
             )
             .await;
-            let server = server?;
-            self.note_standbys(&standbys?.unwrap_or_default());
-            Ok((server, notes, citus))
+            Ok((server?, notes, citus, standbys?.unwrap_or_default()))
         });
 
         // The errors of the inspection are the most helpful, so they take precedence.
-        let (server, notes, citus) = Box::pin(inspected).await?;
+        let (server, notes, citus, standbys) = Box::pin(inspected).await?;
         server.check_usable(&label, publication)?;
         let (session, identity) = identified?;
         Ok(Connected {
@@ -225,6 +226,7 @@ impl PostgresSource {
             server,
             session,
             identity,
+            standbys,
         })
     }
 

@@ -65,11 +65,14 @@ impl Probe for PostgresSource {
     }
 
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
-        let query = self.query_followed(async |sql| {
-            sql.text("SELECT pg_catalog.pg_current_wal_flush_lsn()").await
-        });
-        let text = query.await?;
-        let position = text.as_deref().and_then(parse_lsn).unwrap_or_default();
+        // The publication's polls read this setting too, but they pause during a backlog.
+        let query = "SELECT pg_catalog.pg_current_wal_flush_lsn() || ' '
+            || pg_catalog.current_setting('synchronous_standby_names')";
+        let text = self.query_followed(async |sql| sql.text(query).await).await?;
+        let (position, standbys) =
+            text.as_deref().and_then(|text| text.split_once(' ')).unwrap_or_default();
+        let position = parse_lsn(position).unwrap_or_default();
+        self.positions().set_standby_names(standbys);
         self.note_flushed(position);
         Ok(Some(OpId::end_of_term(position)))
     }
@@ -103,6 +106,7 @@ impl Probe for PostgresSource {
         // While tables are being copied, nothing else samples the flush position.
         if self.positions().reached() > 0 {
             self.flushed().await.ok();
+            self.release_commits().await.ok();
         }
         self.slot_retention().await
     }

@@ -133,6 +133,7 @@ impl Publication for PostgresSource {
         }
 
         self.note_flushed(flushed);
+        self.positions().set_standby_names(&after.standby_names);
         let reading = Reading {
             definitions: tables,
             snapshot: seen,

@@ -1,11 +1,12 @@
 //! Reports the WAL that a slot retains, and drops slots.
 
-use super::server::standbys::SynchronousStandbys;
+use super::server::standbys::{RUNNING_XIDS, XidSample};
 use super::source::PostgresSource;
 use crate::postgres::error::{SourceFailure, fatal};
 use crate::postgres::server::inspect::{self, Slot};
 use crate::postgres::server::session::SourceSessions;
 use crate::postgres::server::slot;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio_postgres::error::SqlState;
@@ -147,10 +148,20 @@ impl PostgresSource {
         }
     }
 
-    /// Records the server's `synchronous_standby_names`.
-    pub(super) fn note_standbys(&self, names: &str) {
-        self.is_synchronous
-            .store(SynchronousStandbys::parse(names).includes_untorn(), Ordering::Relaxed);
+    /// Lets the slot advance if the stream counts as a synchronous standby. See `server::standbys`.
+    pub(super) async fn release_commits(&self) -> Result<(), SourceError> {
+        let positions = Arc::clone(&self.positions());
+        if !positions.counts_as_standby() {
+            return Ok(());
+        }
+        let position = positions.confirmable();
+        let rows =
+            self.query_followed(async |sql| sql.query_typed(RUNNING_XIDS, &[]).await).await?;
+        if let Some(row) = rows.first() {
+            let sample = XidSample { position, oldest: row.get("oldest"), next: row.get("next") };
+            positions.observe_xids(sample);
+        }
+        Ok(())
     }
 
     /// Returns what the slot retains. Returns `None` before the slot exists and once it is lost,
@@ -160,9 +171,6 @@ impl PostgresSource {
         let name = self.options.slot.clone();
         let rows =
             self.query(async |sql| sql.query_typed(query, &[(&name, Type::NAME)]).await).await?;
-        if let Some(row) = rows.first() {
-            self.note_standbys(row.get("standby_names"));
-        }
         let to_retention = |row: &tokio_postgres::Row| {
             let retained: Option<i64> = row.get("retained");
             let safe: Option<i64> = row.get("safe_wal_size");

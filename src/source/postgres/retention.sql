@@ -3,7 +3,7 @@
 SELECT greatest(pg_catalog.pg_wal_lsn_diff(pg_catalog.pg_current_wal_lsn(), s.restart_lsn), 0)::int8
         AS retained,
     s.safe_wal_size,
-    s.wal_status, pg_catalog.current_setting('synchronous_standby_names') AS standby_names,
+    s.wal_status,
     COALESCE((
         SELECT EXTRACT(EPOCH FROM now() - min(p.prepared))
         FROM pg_catalog.pg_prepared_xacts p

@@ -91,8 +91,6 @@ pub struct PostgresSource {
     /// Whether this process created a slot, or may have, whose copy is not yet recorded in the
     /// transaction log.
     pub(super) has_unfinished_slot: AtomicBool,
-    /// Whether the server may choose the stream as its synchronous standby.
-    pub(super) is_synchronous: AtomicBool,
     /// How long each query on the cached session may take, by the place that it is called from.
     query_timeouts: Mutex<HashMap<&'static Location<'static>, Arc<GrowingTimeout>>>,
     /// The end of the WAL before this process took over the stream. A slot that starts here or
@@ -151,7 +149,6 @@ impl PostgresSource {
             replica_standby: None,
             guards: ReadGuards::default(),
             comparing: IdleSession::default(),
-            is_synchronous: AtomicBool::new(false),
             query_timeouts: Mutex::default(),
         })
     }
@@ -321,10 +318,6 @@ impl Source for PostgresSource {
 
     fn may_have_table(&self, name: &str) -> bool {
         self.options.tables.may_give_name(name)
-    }
-
-    fn delays_commits(&self) -> bool {
-        self.is_synchronous.load(Ordering::Relaxed)
     }
 
     async fn describe_slot(&self) -> Result<Option<String>, SourceError> {

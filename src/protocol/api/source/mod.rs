@@ -333,11 +333,6 @@ pub trait Source: Probe {
         true
     }
 
-    /// Whether commits at the source may wait for the stream's acknowledgments.
-    fn delays_commits(&self) -> bool {
-        false
-    }
-
     /// Returns a description of the stream's slot, if it exists. A slot that the transaction log
     /// never requested belongs to someone else.
     async fn describe_slot(&self) -> Result<Option<String>, SourceError> {

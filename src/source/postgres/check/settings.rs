@@ -3,7 +3,6 @@
 use super::Findings;
 use crate::postgres::server::inspect::ServerInfo;
 use crate::postgres::server::managed;
-use crate::postgres::server::standbys::SynchronousStandbys;
 use untorn_pg_client::{Failure, Sql};
 
 /// Checks each setting, and reports where to change it.
@@ -71,17 +70,6 @@ pub(super) async fn check(
                     tables must be recopied. Choose a limit below the disk's free space";
         let (text, sql) = set_and_reload(text, "max_slot_wal_keep_size", "64GB");
         findings.warning(text, sql);
-    }
-
-    // The setting also applies to logical replication clients, so `*` matches untorn.
-    let synchronous = sql.text("SHOW synchronous_standby_names").await?.unwrap_or_default();
-    if SynchronousStandbys::parse(&synchronous).includes_untorn() {
-        let text = format!(
-            "synchronous_standby_names is {synchronous:?}, which also matches untorn. A commit \
-             may wait for untorn instead of a standby, and a failover could then lose it. Set it \
-             to the application_name of each standby"
-        );
-        findings.warning(text, "");
     }
     Ok(())
 }

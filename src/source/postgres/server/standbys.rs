@@ -1,45 +1,55 @@
-//! Interprets `synchronous_standby_names`, which also applies to logical replication clients.
+//! Keeps a stream from confirming a commit in a synchronous standby's place.
 //!
-//! If the setting matches untorn, commits on the source may wait for the stream. `check` warns of
-//! that, and `stream::visibility` must avoid waiting for such a commit in turn.
+//! `synchronous_standby_names` also applies to logical replication clients, so `*` matches untorn.
+//! The server then releases the commits up to any position that untorn confirms, although no
+//! standby may have them. Such a stream therefore confirms only positions at which no commit waits
+//! any more. A commit waits before its transaction ends, so that is known once all transactions
+//! that had begun by then have ended.
 
-/// Clients that are not expected to confirm a commit.
-const NOT_STANDBYS: [&str; 3] = ["untorn", "pg_basebackup", "pg_receivewal"];
+/// Returns the oldest XID that is still running, and the next one to be assigned. A snapshot's
+/// `xmax` would not do, because running transactions can be newer than that.
+pub(crate) const RUNNING_XIDS: &str = "
+    SELECT oldest::text::int8 AS oldest,
+        oldest::text::int8 + pg_catalog.age(pg_catalog.xid(oldest)) AS next
+    FROM pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()) AS oldest";
 
-pub(crate) struct SynchronousStandbys<'a> {
-    /// How many standbys must confirm each commit.
-    required: usize,
-    /// The comma-separated application names, where `*` matches any.
-    names: &'a str,
+/// Whether a value of `synchronous_standby_names` matches untorn's connections. The server has
+/// accepted it, so its form is `[[FIRST | ANY] n (] name, … [)]`.
+pub(crate) fn includes_untorn(setting: &str) -> bool {
+    let counted = setting.split_once('(').and_then(|(_, list)| list.trim_end().strip_suffix(')'));
+    let mut names = counted.unwrap_or(setting).split(',').map(|name| name.trim().trim_matches('"'));
+    names.any(|name| name == "*" || name.eq_ignore_ascii_case("untorn"))
 }
 
-impl<'a> SynchronousStandbys<'a> {
-    /// Parses a setting that the server has accepted: `[[FIRST | ANY] n (] name, … [)]`.
-    pub(crate) fn parse(setting: &'a str) -> Self {
-        let counted = setting.split_once('(').and_then(|(method, list)| {
-            let required = method.split_whitespace().last()?.parse().ok()?;
-            Some(Self { required, names: list.trim_end().strip_suffix(')')? })
-        });
+/// A position, and the result of [`RUNNING_XIDS`] at some time after the server had sent it.
+#[derive(Clone, Copy)]
+pub(crate) struct XidSample {
+    pub(crate) position: u64,
+    pub(crate) oldest: i64,
+    pub(crate) next: i64,
+}
 
-        // A plain list means the same as `FIRST 1 (list)`.
-        counted.unwrap_or(Self { required: 1, names: setting })
+/// Tracks the position up to which no commit waits for a synchronous standby.
+#[derive(Default)]
+pub(crate) struct ReleasedCommits {
+    upto: u64,
+    /// It stays until its transactions have ended, because a busy server always has newer ones.
+    awaited: Option<XidSample>,
+}
+
+impl ReleasedCommits {
+    pub(crate) fn upto(&self) -> u64 {
+        self.upto
     }
 
-    pub(crate) fn includes_untorn(&self) -> bool {
-        self.includes("untorn")
-    }
-
-    /// Whether the clients with these application names are too few to confirm a commit without
-    /// untorn.
-    pub(crate) fn needs_untorn(&self, clients: &[&str]) -> bool {
-        let others =
-            clients.iter().filter(|name| !NOT_STANDBYS.contains(name) && self.includes(name));
-        self.includes_untorn() && others.count() < self.required
-    }
-
-    fn includes(&self, client: &str) -> bool {
-        let mut names = self.names.split(',').map(|name| name.trim().trim_matches('"'));
-        names.any(|name| name == "*" || name.eq_ignore_ascii_case(client))
+    pub(crate) fn observe(&mut self, sample: XidSample) {
+        for candidate in [self.awaited.take(), Some(sample)].into_iter().flatten() {
+            if sample.oldest < candidate.next {
+                self.awaited = Some(candidate);
+                return;
+            }
+            self.upto = self.upto.max(candidate.position);
+        }
     }
 }
 
@@ -48,23 +58,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wildcard_makes_untorn_a_synchronous_standby() {
+    fn a_wildcard_matches_untorn() {
         for setting in ["*", "ANY 1 (a, *)", "FIRST 1 (\"untorn\")", "any 1(\"*\") ", "a,\t*"] {
-            assert!(SynchronousStandbys::parse(setting).includes_untorn(), "{setting}");
+            assert!(includes_untorn(setting), "{setting}");
         }
         for setting in ["", "2 (untorn_standby, b)", "\"not untorn\""] {
-            assert!(!SynchronousStandbys::parse(setting).includes_untorn(), "{setting}");
+            assert!(!includes_untorn(setting), "{setting}");
         }
     }
 
     #[test]
-    fn untorn_is_needed_while_too_few_standbys_are_connected() {
-        let clients = ["untorn", "15/main", "pg_basebackup"];
-        for setting in ["untorn", "a, untorn", "2 (*)", "ANY 2 (untorn, \"15/main\")"] {
-            assert!(SynchronousStandbys::parse(setting).needs_untorn(&clients), "{setting}");
-        }
-        for setting in ["", "absent", "*", "FIRST 1 (untorn, \"15/Main\")"] {
-            assert!(!SynchronousStandbys::parse(setting).needs_untorn(&clients), "{setting}");
+    fn a_position_is_released_once_the_transactions_before_it_have_ended() {
+        let mut released = ReleasedCommits::default();
+        for (position, oldest, next, expected) in
+            [(10, 5, 7, 0), (20, 6, 9, 0), (30, 7, 12, 10), (40, 11, 13, 10), (50, 14, 14, 50)]
+        {
+            released.observe(XidSample { position, oldest, next });
+            assert_eq!(released.upto(), expected, "at {position}");
         }
     }
 }

@@ -17,6 +17,7 @@ use crate::postgres::decoding::frame;
 use crate::postgres::error::{SourceFailure, reconnect};
 use crate::postgres::server::failover::ServerIdentity;
 use crate::postgres::server::slot::SlotReadOptions;
+use crate::postgres::server::standbys::{self, ReleasedCommits, XidSample};
 use crate::postgres::server::wire::ReplicationSession;
 use bytes::Bytes;
 use futures::future::{BoxFuture, OptionFuture};
@@ -41,6 +42,10 @@ pub struct Positions {
     /// The highest position that is durable on the replica. It is present only if positions must
     /// also reach the replica's standby before they are confirmed.
     durable: Option<AtomicU64>,
+    /// Whether `synchronous_standby_names` matches the connection.
+    counts_as_standby: AtomicBool,
+    /// Limits what such a connection confirms.
+    released_commits: parking_lot::Mutex<ReleasedCommits>,
     /// The position that has been confirmed to the server.
     confirmed: AtomicU64,
     /// Everything that the server sent up to this position is durable on the replica and in the
@@ -131,7 +136,30 @@ impl Positions {
 
     /// Whether there is a position that has not been confirmed to the server yet.
     fn has_unconfirmed(&self) -> bool {
-        self.confirmable.load(Ordering::Relaxed) > self.confirmed.load(Ordering::Relaxed)
+        self.reportable() > self.confirmed()
+    }
+
+    /// Returns the confirmable position, limited to what releases no commit that waits for a
+    /// synchronous standby.
+    fn reportable(&self) -> u64 {
+        if self.counts_as_standby() {
+            self.confirmable().min(self.released_commits.lock().upto())
+        } else {
+            self.confirmable()
+        }
+    }
+
+    /// Records the server's `synchronous_standby_names`.
+    pub(crate) fn set_standby_names(&self, setting: &str) {
+        self.counts_as_standby.store(standbys::includes_untorn(setting), Ordering::Relaxed);
+    }
+
+    pub(crate) fn counts_as_standby(&self) -> bool {
+        self.counts_as_standby.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn observe_xids(&self, sample: XidSample) {
+        self.released_commits.lock().observe(sample);
     }
 
     /// Returns the position up to which the transaction log is complete.
@@ -326,9 +354,8 @@ impl Feed {
             }
 
             // Status updates are sent sooner while a caller or the server is waiting for one.
-            let is_status_urgent = (is_behind && self.got_response)
-                || self.connection.positions.has_unconfirmed()
-                || self.connection.positions.visibility.yields();
+            let is_status_urgent =
+                (is_behind && self.got_response) || self.connection.positions.has_unconfirmed();
             let interval =
                 if is_status_urgent { PING_INTERVAL } else { self.connection.feedback_interval };
             let due = self.last_status_at + interval;
@@ -365,7 +392,6 @@ impl Feed {
                 read = session.read(), if reads => Some(read),
                 Some(failure) = OptionFuture::from(shutdown.as_mut()) => Some(Err(failure)),
                 () = positions.changed.notified() => continue,
-                () = positions.visibility.yielded.notified() => continue,
                 () = tokio::time::sleep_until(due) => None,
             };
 
@@ -529,15 +555,25 @@ pub async fn send_status(
     received: u64,
     update: StatusUpdate,
 ) -> Result<(), Failure> {
-    let confirmable = positions.confirmable.load(Ordering::Relaxed);
-    // `StatusUpdate::Reply` and the `visibility` module explain why a flush position is omitted.
-    let omits_flushed = update == StatusUpdate::Reply || positions.visibility.yields();
-    let flushed = if omits_flushed && !positions.has_unconfirmed() { 0 } else { confirmable };
+    let reportable = positions.reportable();
+    let is_new = reportable > positions.confirmed();
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = HybridTime::from_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
-    session
-        .write(&frame::status_update(received, flushed, now, update == StatusUpdate::Ping))
-        .await?;
-    positions.confirmed.fetch_max(confirmable, Ordering::Relaxed);
+    let status =
+        |flushed| frame::status_update(received, flushed, now, update == StatusUpdate::Ping);
+
+    if positions.counts_as_standby() {
+        // The server chooses its synchronous standbys among the clients that report a flush
+        // position, so that is withdrawn at once. With `synchronous_commit = remote_write`, the
+        // received position would release commits too.
+        if is_new {
+            session.write(&frame::status_update(reportable, reportable, now, false)).await?;
+        }
+        session.write(&status(0)).await?;
+    } else {
+        let omits_flushed = update == StatusUpdate::Reply && !is_new;
+        session.write(&status(if omits_flushed { 0 } else { reportable })).await?;
+    }
+    positions.confirmed.fetch_max(reportable, Ordering::Relaxed);
     Ok(())
 }

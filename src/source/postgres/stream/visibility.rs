@@ -3,15 +3,10 @@
 //! The server sends a COMMIT or PREPARE as soon as it is flushed. Other sessions see it later,
 //! after any synchronous standby has confirmed it. Until then its new tables and types look like
 //! dropped ones.
-//!
-//! The server may have chosen this stream as that standby. It chooses only among clients that
-//! report a flush position, so a waiting stream yields to another standby by reporting none.
 
-use crate::limits::{VISIBILITY_POLL, VISIBILITY_WAIT, VISIBILITY_WAIT_AS_STANDBY};
+use crate::limits::{VISIBILITY_POLL, VISIBILITY_WAIT};
 use crate::postgres::decoding::ddl_watch::{Phase, SentTransaction};
-use crate::postgres::server::standbys::SynchronousStandbys;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::XidSnapshot;
@@ -20,23 +15,14 @@ use untorn_pg_client::{Failure, Sql, Target};
 /// Finds the lock that a transaction holds on its own XID until it is visible. The lock of a
 /// prepared transaction has no process.
 const XID_LOCK: &str = "
-    SELECT pid IS NULL AS is_prepared,
-        pg_catalog.current_setting('synchronous_standby_names') AS standby_names,
-        ARRAY(SELECT coalesce(application_name, '') FROM pg_catalog.pg_stat_replication) AS clients
+    SELECT pid IS NULL AS is_prepared
     FROM pg_catalog.pg_locks
     WHERE transactionid = $1::text::xid AND mode = 'ExclusiveLock' AND granted";
 
-/// Writes a commit record, to make the other standby reply. The server releases waiting commits
-/// only on a reply, and an idle standby sends one only every 10 s. This transaction has no changes,
-/// so it waits for no standby itself.
-const WRITE_COMMIT_RECORD: &str = "SELECT pg_catalog.pg_current_xact_id()";
-
-/// The state of the wait, shared by a stream, its connection task and its source.
+/// The state of the wait, shared by a stream and its source.
 #[derive(Default)]
 pub(crate) struct VisibilityWait {
     state: Mutex<State>,
-    /// Wakes the connection task when the stream begins to yield.
-    pub(super) yielded: Notify,
 }
 
 #[derive(Default)]
@@ -51,8 +37,6 @@ struct State {
     read: XidSnapshot,
     /// The transactions seen by the last reading that the transaction leader has received.
     reported: XidSnapshot,
-    /// Until when the stream yields to another standby. This expires, because the wait may fail.
-    yields_until: Option<Instant>,
 }
 
 impl VisibilityWait {
@@ -71,7 +55,6 @@ impl VisibilityWait {
             let locks = sql.query_cached(XID_LOCK, &[&xid]).await?;
             let Some(lock) = locks.first() else { break true };
             let is_prepared: bool = lock.get("is_prepared");
-            let clients: Vec<&str> = lock.get("clients");
 
             // A running or prepared transaction may stay open indefinitely, so its end is not
             // awaited.
@@ -83,28 +66,13 @@ impl VisibilityWait {
 
             // The record is in the WAL, but the transaction may be waiting for a synchronous
             // standby.
-            let standbys = SynchronousStandbys::parse(lock.get("standby_names"));
-            let waited = started_at.elapsed();
-            if standbys.needs_untorn(&clients) {
-                // Waiting for a commit that waits for this stream would block the server forever.
-                if waited >= VISIBILITY_WAIT_AS_STANDBY {
-                    break false;
-                }
-            } else if standbys.includes_untorn() {
-                // Another standby can confirm the commit, once the server stops relying on untorn.
-                self.state.lock().yields_until = Some(Instant::now() + VISIBILITY_WAIT);
-                self.yielded.notify_one();
-                sql.text(WRITE_COMMIT_RECORD).await?;
-            }
-
-            let is_overdue = waited >= VISIBILITY_WAIT;
+            let is_overdue = started_at.elapsed() >= VISIBILITY_WAIT;
             self.state.lock().overdue = is_overdue.then_some(transaction.xid);
             sleep(if is_overdue { VISIBILITY_WAIT / 4 } else { VISIBILITY_POLL }).await;
         };
 
         let mut state = self.state.lock();
         state.overdue = None;
-        state.yields_until = None;
         if has_ended {
             state.ended = Some(transaction.xid);
             state.has_news |= !state.reported.contains(transaction.xid);
@@ -138,11 +106,6 @@ impl VisibilityWait {
     /// Whether the leader has received a reading of the publication from after a transaction's end.
     pub(crate) fn is_reported(&self, xid: u32) -> bool {
         self.state.lock().reported.contains(xid)
-    }
-
-    /// Whether the connection should report no flush position.
-    pub(super) fn yields(&self) -> bool {
-        self.state.lock().yields_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Reports a wait that takes too long.

@@ -20,6 +20,8 @@ pub struct Activity {
     /// The WAL insert position, which may be ahead of `flushed`.
     pub wal_end: u64,
     pub flushed: u64,
+    /// `synchronous_standby_names`, whose changes the server does not report.
+    pub standby_names: String,
 }
 
 impl Activity {
@@ -27,14 +29,16 @@ impl Activity {
     pub async fn read(sql: &Sql) -> Result<Self, Failure> {
         let query = format!(
             "{WAL}, pg_catalog.pg_current_snapshot(),
-                pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_current_wal_flush_lsn()"
+                pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_current_wal_flush_lsn(),
+                pg_catalog.current_setting('synchronous_standby_names')"
         );
         let parsed = sql.rows(&query).await?.first().and_then(|row| Self::parse(row));
         parsed.ok_or_else(|| Failure::connection("the server did not report its WAL position"))
     }
 
     fn parse(row: &[Option<String>]) -> Option<Self> {
-        let [Some(fingerprint), Some(snapshot), Some(wal_end), Some(flushed)] = row else {
+        let [Some(fingerprint), Some(snapshot), Some(wal_end), Some(flushed), standby_names] = row
+        else {
             return None;
         };
 
@@ -45,6 +49,7 @@ impl Activity {
             xmin: snapshot.split(':').next()?.parse().ok()?,
             wal_end: parse_lsn(wal_end)?,
             flushed: parse_lsn(flushed)?,
+            standby_names: standby_names.clone().unwrap_or_default(),
         })
     }
 }

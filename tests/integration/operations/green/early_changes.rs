@@ -114,31 +114,34 @@ async fn a_prepare_waits_for_a_standby() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_waits_for_untorn_itself() {
-    // `*` also matches untorn's replication connection.
-    let site = running_site("64MB", "*").await;
-    migrate_synchronously(&site, "COMMIT").await;
-    assert_migrated(&site).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn untorn_yields_to_another_standby() {
+async fn untorn_confirms_no_commit_in_a_standby_s_place() {
+    // `*` also matches untorn's replication connection, which comes first here.
     let site = running_site("64MB", "untorn, *").await;
-    let standby = site.sources[0].standby().await;
-    let is_second = "SELECT count(*) = 1 FROM pg_stat_replication WHERE sync_state = 'potential'";
-    until_true(&site.sources[0], is_second).await;
+    let source = &site.sources[0];
+    let standby = source.standby().await;
+    until_true(source, "SELECT count(*) = 1 FROM pg_stat_replication WHERE flush_lsn > '0/0'")
+        .await;
 
     let frozen = standby.freeze();
-    let end = format!("{UNDESCRIBED}; COMMIT");
-    tokio::join!(migrate_synchronously(&site, &end), async {
-        assert_nothing_arrives(&site).await;
-        site.until_problem("source-waits-for-standby", None).await;
+    let insert = async |id: u32, level: &str| {
+        let sql = format!("SET synchronous_commit = {level}; INSERT INTO tasks VALUES ({id})");
+        site.at_source(&sql).await;
+    };
+    tokio::join!(insert(1, "on"), insert(2, "remote_write"), async {
+        until_true(site.replica(), "SELECT count(*) = 2 FROM tasks").await;
+        // This outlasts the interval at which untorn looks for a position to confirm.
+        tokio::time::sleep(Duration::from_secs(12)).await;
+        assert_eq!(source.execute(&format!("SELECT count(*) {WAITS_FOR_STANDBY}")).await, ["2"]);
         drop(frozen);
     });
 
+    // The slot still advances, and the real standby confirms the commits.
+    let lsn = source.execute("SELECT pg_current_wal_lsn()").await.concat();
+    migrate_synchronously(&site, &format!("{UNDESCRIBED}; COMMIT")).await;
     assert_migrated(&site).await;
-    // untorn reports a flush position again, so the real standby is back in second place.
-    until_true(&site.sources[0], is_second).await;
+    let has_advanced =
+        format!("SELECT bool_or(confirmed_flush_lsn > '{lsn}') FROM pg_replication_slots");
+    until_true(source, &has_advanced).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
