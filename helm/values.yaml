@@ -133,8 +133,8 @@ config:
 # `helm uninstall --no-hooks` keeps them.
 dropSlotsOnUninstall: true
 
-# Entries that were removed from config.source.servers. Their Secrets stay mounted, so that untorn
-# can drop their slots. Needed only where Helm cannot query the cluster, as with Argo CD.
+# To remove a source, move its entry from config.source.servers to this list. Its Secrets stay
+# mounted, so that untorn can drop its slot. The built-in store deletes its rows.
 removedSources: []
 
 # The pods of the jobs and of `helm test` are like the applier's. These values override that,

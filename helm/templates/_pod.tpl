@@ -98,6 +98,11 @@ httpGet: { path: {{ last . }}, port: metrics }
 {{- define "untorn.env" -}}
 {{- $name := include "untorn.fullname" . -}}
 - { name: UNTORN_DROP_REMOVED_SLOTS, value: "true" }
+{{- with .Values.removedSources }}
+{{- $removed := list }}
+{{- range . }}{{ $removed = append $removed .name }}{{ end }}
+- { name: UNTORN_REMOVE, value: {{ join "," $removed | quote }} }
+{{- end }}
 {{- if eq .Values.shape "sidecar" }}
 # A container that exits would take the pod's database off its Service.
 - { name: UNTORN_STAY_UP, value: "true" }

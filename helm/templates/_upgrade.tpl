@@ -5,14 +5,19 @@
 {{- $new := include "untorn.applier.config" $ -}}
 {{- $entry := "(?m)^\\[\\[source[.](?:servers|tablets)\\]\\]\n(?:.+\n)*?name = \"(.+)\"$" -}}
 {{- $oldSources := regexFindAll $entry $old -1 -}}
-{{- /* The daemon of an earlier chart has not noted its servers, so it could not drop their slots. */ -}}
-{{- if and (not (dig "metadata" "annotations" "untorn/sources" "" $installed)) (regexMatch "(?m)^slot = " $old) -}}
+{{- if regexMatch "(?m)^slot = " $old -}}
 {{- $names := list -}}
 {{- range include "untorn.servers" $.Values.config.source | fromJsonArray -}}{{- $names = append $names .name -}}{{- end -}}
+{{- $removed := list -}}
+{{- range $.Values.removedSources -}}{{- $removed = append $removed .name -}}{{- end -}}
 {{- range $oldSources -}}
 {{- $name := regexReplaceAll $entry . "${1}" -}}
-{{- if not (has $name $names) -}}
+{{- if has $name $names -}}
+{{- else if not (dig "metadata" "annotations" "untorn/sources" "" $installed) -}}
+{{- /* The daemon of an earlier chart has not noted its servers, so it could not drop their slots. */ -}}
 {{- fail (printf "config.source: removing %s now would leave its slot behind; upgrade to this chart first, then remove it" $name) -}}
+{{- else if not (or (has $name $removed) (include "untorn.usesInit" $)) -}}
+{{- fail (printf "config.source: lacks the source %s; to remove it, move its entry to removedSources" $name) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -549,8 +549,12 @@ def upgrades(chart):
     secret, claim = ({"kind": kind, "metadata": {"name": name}}
                      for kind, name in (("Secret", "s2"), ("PersistentVolumeClaim", "data-r-untorn-0")))
     one, two = (upgrade(chart, values(*ports), [])["ConfigMap/r-untorn"] for ports in ([1], [1, 2]))
-    assert reaches_removed(upgrade(chart, values(1), [two, secret]))
-    assert not reaches_removed(upgrade(chart, values(1), [two])), "a deleted Secret is remembered"
+    assert_refused("lacks the source s2", values(1), [two, secret])
+    removal = upgrade(chart, values(1) | {"removedSources": values(2)["config"]["source"]["servers"]}, [two, secret])
+    assert {"name": "UNTORN_REMOVE", "value": "s2"} in pod_of(removal["StatefulSet/r-untorn"])["containers"][0]["env"]
+    removed = removal["ConfigMap/r-untorn"]
+    assert reaches_removed(upgrade(chart, values(1), [removed, secret]))
+    assert not reaches_removed(upgrade(chart, values(1), [removed])), "a deleted Secret is remembered"
     kept = upgrade(chart, values(1, 2), [one])["ConfigMap/r-untorn-sources"]
     assert reaches_removed(upgrade(chart, values(1), [one, kept, secret])), "a rollback forgets the source"
     assert reaches_removed(upgrade(chart, values(1) | {"removedSources": values(2)["config"]["source"]["servers"]}, []))

@@ -30,6 +30,7 @@ use untorn_api::direct_copy::LostCopies;
 use untorn_api::tablet::TabletLeader;
 use untorn_api::txn_log::{Opened, TransactionLog};
 use untorn_core::coordinator::{Coordinator, LocalSettings, Settings};
+use untorn_core::problem::Problem;
 use untorn_core::record::HybridTime;
 use untorn_core::router::Router;
 
@@ -43,6 +44,9 @@ pub enum StartError {
     /// fix it.
     #[error("{0}")]
     Configuration(String),
+    /// The configuration lacks a source server that nobody has asked to remove.
+    #[error("{0}")]
+    MissingSource(Problem),
     /// The log and the replica's tablets do not belong together.
     #[error("{what}; {remedy}")]
     OtherLog { what: String, remedy: &'static str },
@@ -98,7 +102,7 @@ impl LocalLeader {
         coordinator
             .handle_opened(now, epoch, owner, &tablets.partitioning())
             .map_err(|mismatch| StartError::Configuration(mismatch.to_string()))?;
-        remove_unconfigured_streams(&mut coordinator, streams, now);
+        remove_unconfigured_streams(&mut coordinator, streams, now)?;
 
         let (sender, inputs) = mpsc::channel(LEADER_INPUTS);
         let leader = LeaderHandle::new(sender, Arc::clone(&pace));
@@ -269,16 +273,16 @@ fn remove_unconfigured_streams(
     coordinator: &mut Coordinator,
     streams: &[Arc<StreamContext>],
     now: HybridTime,
-) {
+) -> Result<(), StartError> {
     let names: Vec<&str> = streams.iter().map(|context| context.name.as_str()).collect();
     if names.is_empty() {
-        return;
+        return Ok(());
     }
-    let rows = if coordinator.is_read_directly() {
-        "remain unchanged until their tables are copied again"
-    } else {
-        "are no longer visible"
-    };
+    if let Some(problem) = coordinator.missing_source(&names) {
+        return Err(StartError::MissingSource(problem));
+    }
+    let rows =
+        if coordinator.is_read_directly() { "remain unchanged" } else { "are no longer visible" };
 
     // A removed server will never send its remaining branches. Name the transactions that may be
     // affected while its stream is still in the state.
@@ -299,6 +303,7 @@ fn remove_unconfigured_streams(
              retains WAL on its server until you drop it (pg_drop_replication_slot)"
         );
     }
+    Ok(())
 }
 
 /// Connects a replica tablet to the transaction log and starts its background tasks.

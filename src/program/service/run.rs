@@ -50,6 +50,8 @@ use untorn_store::limits::DRAIN_MS;
 
 /// What a daemon needs to know besides its configuration.
 pub struct RunOptions {
+    /// The source servers that are removed if the configuration lacks them.
+    pub remove: Vec<String>,
     /// Whether to remember the source servers, and drop the slot of one that is no longer
     /// configured.
     pub drop_removed_slots: bool,
@@ -124,7 +126,7 @@ async fn serve(
     let removed = open_removed_servers(config, &options, &data_dir)?;
     let servers = watch_servers(config)?;
     tasks.spawn(servers.clone().monitor());
-    let starting = Replicator::start(config, &removed, &servers, &mut keys)?;
+    let starting = Replicator::start(config, &removed, &options.remove, &servers, &mut keys)?;
     let starting = async {
         if let Some(url) = &options.after_tablets {
             kubernetes::wait_for_tablet_servers(url).await;
@@ -279,6 +281,10 @@ fn start_failed(data_dir: &DataDir, error: StartError) -> ServiceError {
         // of tablets.
         StartError::Configuration(mismatch) => {
             ConfigErrors::one("replica", mismatch, REINITIALIZE_REMEDY).into()
+        }
+        StartError::MissingSource(problem) => {
+            let remedy = problem.remedy.clone().unwrap_or_default();
+            ConfigErrors::one("source", &problem.message, remedy).into()
         }
         error => data_dir.storage_error(error),
     }

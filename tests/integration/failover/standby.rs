@@ -326,7 +326,7 @@ async fn nobody_takes_the_log_without_the_tablets_or_with_too_few_servers() {
             .sections("", &section)
             .replace(&source_tablet("shard-b", &bank.servers[1].url("postgres")), ""),
     );
-    until_status_contains(&stale, "its configuration is missing source server shard-b").await;
+    until_status_contains(&stale, "the configuration is missing source server shard-b").await;
     assert!(leader[0].terminate().success());
     until_status_contains(&stale, "leader:  none").await;
     leader[0].start();

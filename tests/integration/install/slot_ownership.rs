@@ -138,6 +138,8 @@ async fn a_removed_server_s_slot_is_dropped_or_reported() {
 
     shards[1].stop();
     shards[2].stop();
+    daemon.remove_source("shard-b");
+    daemon.remove_source("shard-c");
     restart(&mut daemon, &source_of(&shards[..1]));
     let left = |status: &serde_json::Value| {
         let problems = status["replication"]["troubles"].as_array().unwrap().iter();
@@ -178,6 +180,7 @@ async fn a_rolling_restart_removes_a_server_and_a_shared_log_proves_no_ownership
     let mut two = started(&config(2, port)).await;
     until_state(&two, "standby").await;
 
+    two.remove_source("shard-b");
     restart(&mut two, &config(1, port));
     let is_eligible = |status: &serde_json::Value| {
         let standbys = status["leadership"]["standbys"].as_array().unwrap();
@@ -189,6 +192,7 @@ async fn a_rolling_restart_removes_a_server_and_a_shared_log_proves_no_ownership
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert!(is_eligible(&two.status().unwrap()));
     assert_eq!(slot_count(&shards[1]).await, 1, "the leader still reads it");
+    one.remove_source("shard-b");
     restart(&mut one, &config(1, port));
     until_no_slot(&shards[1]).await;
     let list = one.data().join("slots.json");

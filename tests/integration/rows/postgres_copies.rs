@@ -217,6 +217,10 @@ async fn tables_and_servers_come_and_go_while_money_moves() {
     assert!(!stderr.contains("\"shard-b\", which"), "{stderr}");
     daemon.kill();
     daemon.start();
+    assert_eq!(daemon.until_exit().await.code(), Some(64));
+    assert!(daemon.log().contains("`untorn run --remove shard-c`, which deletes its rows"));
+    daemon.remove_source("shard-c");
+    daemon.start();
     for table in ["public.accounts", "public.stuffing"] {
         until_equal(&daemon, old, table).await;
     }

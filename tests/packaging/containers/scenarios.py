@@ -190,33 +190,29 @@ def standalone(trial):
     trial.uninstall()
 
 
-def add_and_remove_a_source(trial, leader, **values):
+def add_and_remove_a_source(trial, **values):
     # Its accounts are empty, so that the sum is the same with and without them.
     c = trial.add(servers.source("shard-c", 200, 0))
-    for removal in "helm rollback untorn --wait", f"{UPGRADE} --wait":
-        write_values(*BOTH, "shard-c", **values)
-        sh(f"{UPGRADE} --wait")
-        trial.sources.append(c)
-        trial.replicates()
-        write_values(*BOTH, **values)
-        sh(removal)
-        trial.sources.remove(c)
-        trial.replicates()
-        if "rollback" in removal:
-            # The earlier revision does not mount the server's Secret, so it can only report the slot.
-            trial.until("the status names the slot", lambda: "untorn_c" in sh(
-                f"kubectl exec {leader} -- /untorn status", fails=None, quiet=True))
-            sh(f"{UPGRADE} --wait")
-        trial.until("its slot is gone", lambda: not c.slots())
+    write_values(*BOTH, "shard-c", **values)
+    sh(f"{UPGRADE} --wait")
+    trial.sources.append(c)
+    trial.replicates()
+    write_values(*BOTH, **values)
+    sh(f"{UPGRADE} --wait", fails=True)
+    write_values(*BOTH, removed=["shard-c"], **values)
+    sh(f"{UPGRADE} --wait")
+    trial.sources.remove(c)
+    trial.replicates()
+    trial.until("its slot is gone", lambda: not c.slots())
 
 
 def sources(trial):
-    """A source is added, and removed by a rollback and by an upgrade."""
+    """A source is added, and removed only by an upgrade that names it."""
     trial.start_two_sources()
     write_values(*BOTH)
     sh(f"{INSTALL} --wait")
     trial.replicates()
-    add_and_remove_a_source(trial, "untorn-0")
+    add_and_remove_a_source(trial)
     trial.uninstall()
 
 
@@ -288,7 +284,7 @@ def standby(trial):
     sh("kubectl exec service/untorn-leader -- /untorn verify; kubectl rollout status statefulset/untorn")
     kill(second)
     trial.replicates()
-    add_and_remove_a_source(trial, "service/untorn-leader", **values)
+    add_and_remove_a_source(trial, **values)
     sh("helm test untorn --logs")
     trial.uninstall()
 

@@ -72,9 +72,13 @@ def access(name, user):
             "passwordSecret": {"name": name, "key": "password"}, "caSecret": {"name": name, "key": "ca.crt"}}
 
 
-def write_values(*sources, tag="current", key="servers", config=None, **values):
-    entries = [{"name": name, "publication": "untorn", "slot": f"untorn_{name[-1]}", **access(name, "replicator")}
-               for name in sources]
+def write_values(*sources, tag="current", key="servers", config=None, removed=(), **values):
+    def entry(name):
+        return {"name": name, "publication": "untorn", "slot": f"untorn_{name[-1]}", **access(name, "replicator")}
+
+    entries = [entry(name) for name in sources]
+    if removed:
+        values["removedSources"] = [entry(name) for name in removed]
     config = {**(config or {})}
     config["source"] = {"kind": "postgres", key: entries, **config.get("source", {})}
     values |= {"image": {"repository": "registry.example/untorn", "tag": tag}, "config": config}

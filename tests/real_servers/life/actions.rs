@@ -210,6 +210,7 @@ impl World {
         let refusal = self.untorn.run(&line).err().map(|error| format!("  -- failed: {error}"));
         self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
         self.note(format!("{}: is removed", source.name));
+        self.untorn.remove_source(&source.name);
         self.removed.push(source.number);
         self.reader.remove(source.number);
         self.reconfigure().await;

@@ -50,6 +50,10 @@ impl Untorn {
         self.daemon.reconfigure(sections);
     }
 
+    pub fn remove_source(&mut self, name: &str) {
+        self.daemon.remove_source(name);
+    }
+
     /// Starts the daemon, or resumes it if it is frozen.
     pub fn resume(&mut self) {
         match std::mem::replace(&mut self.state, State::Running) {

@@ -134,7 +134,7 @@ pub struct InitArgs {
     /// For the Helm chart: how long the daemon may take to drop the slots of removed sources
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = duration, hide = true)]
     await_removals: Duration,
-    /// For the Helm chart: remove the sources that are not given, and keep their rows if possible
+    /// For the Helm chart: this command line is that of an earlier revision
     #[arg(long, requires = "reconcile", hide = true)]
     rollback: bool,
     /// For the Helm chart: the values that this command line stands for

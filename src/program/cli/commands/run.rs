@@ -21,7 +21,11 @@ use untorn_tools::demo::{self, DemoArgs};
 pub struct RunArgs {
     #[command(flatten)]
     config: ConfigArgs,
-    /// Remember the source servers, and drop a server's slot once it is no longer configured
+    /// Remove this source server, which the configuration no longer has. The built-in store deletes
+    /// its rows
+    #[arg(long, value_name = "NAME", env = "UNTORN_REMOVE", value_delimiter = ',')]
+    remove: Vec<String>,
+    /// Remember the source servers, and drop a server's slot once it is removed
     #[arg(long, env = "UNTORN_DROP_REMOVED_SLOTS")]
     drop_removed_slots: bool,
     /// For the Helm chart without volumes: the slots of removed servers, as in slots.json
@@ -58,6 +62,7 @@ pub struct RunArgs {
 impl RunArgs {
     fn options(&self) -> RunOptions {
         RunOptions {
+            remove: self.remove.clone(),
             drop_removed_slots: self.drop_removed_slots,
             removed_slots: self.removed_slots.clone(),
             after_tablets: self.after_tablets.clone(),

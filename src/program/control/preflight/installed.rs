@@ -4,6 +4,7 @@
 use super::grpc::RESPONSE_TIMEOUT;
 use super::report::ConnectReport;
 use crate::admin::client::AdminClient;
+use crate::config::inventory::Inventory;
 use crate::config::{DaemonConfig, ReplicaConfig, SourceConfig};
 use crate::limits::PROBLEMS_PRINTED;
 use crate::status::{Status, StreamHealth};
@@ -11,6 +12,7 @@ use tokio::time::timeout;
 use untorn_api::access::{Address, Token};
 use untorn_applier::limits::DOUBTFUL_LISTED;
 use untorn_core::coordinator::Coordinator;
+use untorn_core::problem::command;
 
 impl ConnectReport {
     /// Warns about the rows and transactions of source servers that are in the transaction log but
@@ -29,15 +31,9 @@ impl ConnectReport {
         }
 
         for (stream, name) in log.unconfigured(&names) {
-            if matches!(config.replica, ReplicaConfig::Postgres(_)) {
-                let what = format!(
-                    "source server {name} is no longer configured: its rows remain on the \
-                     replica, and an automatic copy of their table waits for permission to delete \
-                     them"
-                );
-                let remedy = "save the rows that you need in another table, then run untorn skip \
-                              --table '*'";
-                self.warnings.push(key, what, remedy);
+            if !is_removed(config, &name) {
+                let what = format!("source server {name} is no longer configured");
+                self.warnings.push(key, what, removal_remedy(config, &name));
             }
 
             // A part that a removed server has not sent yet will never arrive.
@@ -61,7 +57,7 @@ impl ConnectReport {
     }
 
     /// Queries the running daemon that this configuration is meant for. Warns about its problems,
-    /// its stopped streams, and the source tablets that this configuration would remove. If the
+    /// its stopped streams, and the source tablets that this configuration lacks. If the
     /// daemon is not running or refuses this user, these are reported at startup instead.
     pub(super) async fn check_running_daemon(&mut self, config: &DaemonConfig) {
         let listen = &config.admin;
@@ -106,35 +102,36 @@ impl ConnectReport {
         }
     }
 
-    /// Warns about the streams that the daemon would remove if it were restarted with `config`.
+    /// Warns about the daemon's streams that `config` lacks.
     fn warn_about_removed_streams(&mut self, config: &DaemonConfig, url: &str, status: &Status) {
         if matches!(config.source, SourceConfig::Cdc(_)) {
             // Streams of a CDC source are never removed.
             return;
         }
-        let rows_remain = matches!(config.replica, ReplicaConfig::Postgres(_));
-        let rows = if rows_remain {
-            "remain unchanged until their table is copied again"
-        } else {
-            "become invisible"
-        };
         let names = config.source.names();
-        for removed in status.streams.iter().filter(|stream| !names.contains(&stream.name.as_str()))
-        {
-            self.warnings.push(
-                config.source.key(),
-                format!(
-                    "the daemon at {url} has source tablet {:?}, which is not in this \
-                     configuration: at the next start it is removed, and its rows {rows}; its \
-                     slot remains on its server",
-                    removed.name
-                ),
-                format!(
-                    "keep the entry, or stop the daemon and run `untorn source drop --config FILE \
-                     --server {}` before removing it",
-                    removed.name
-                ),
-            );
+        for name in status.streams.iter().map(|stream| &stream.name) {
+            if !names.contains(&name.as_str()) && !is_removed(config, name) {
+                let what = format!(
+                    "the daemon at {url} has source tablet {name:?}, which is not in this \
+                     configuration"
+                );
+                self.warnings.push(config.source.key(), what, removal_remedy(config, name));
+            }
         }
     }
+}
+
+/// Whether `untorn init --reconcile` has removed a source.
+fn is_removed(config: &DaemonConfig, name: &str) -> bool {
+    let inventory = config.file.as_deref().and_then(|file| Inventory::read(file).ok().flatten());
+    inventory.is_some_and(|inventory| inventory.former(name).is_some_and(|it| it.rows.is_some()))
+}
+
+fn removal_remedy(config: &DaemonConfig, name: &str) -> String {
+    let rows =
+        if matches!(config.replica, ReplicaConfig::Postgres(_)) { "keeps" } else { "deletes" };
+    format!(
+        "restore its entry; otherwise untorn replicates only after `{}`, which {rows} its rows",
+        command("run --remove", name)
+    )
 }

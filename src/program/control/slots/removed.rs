@@ -33,6 +33,8 @@ pub struct RemovedServers {
     config_file: Option<PathBuf>,
     /// The names of the former sources in the inventory.
     former: Vec<String>,
+    /// Those of them that `untorn init --reconcile` has removed. The others were never configured.
+    removed_by_init: Vec<String>,
     /// The slots of those servers. They are determined once, because a daemon's configuration does
     /// not change while it runs.
     slots: Vec<ListedSlot>,
@@ -56,6 +58,9 @@ impl RemovedServers {
         former.retain(|source| !config.source.names().contains(&source.name.as_str()));
         let names = Vec::from_iter(former.iter().map(|source| source.name.clone()));
 
+        let removed = former.iter().filter(|source| source.rows.is_some());
+        let removed_by_init = Vec::from_iter(removed.map(|source| source.name.clone()));
+
         let mut slots = Vec::new();
         if has_list {
             let configured = ListedSlot::configured(config);
@@ -70,7 +75,19 @@ impl RemovedServers {
             slots = SlotList::read(&data_dir)?.removed(&configured);
             slots.retain(|slot| is_enabled || names.contains(&slot.server));
         }
-        Ok(Self { data_dir, config_file, former: names, slots, followed: Mutex::default() })
+        Ok(Self {
+            data_dir,
+            config_file,
+            former: names,
+            removed_by_init,
+            slots,
+            followed: Mutex::default(),
+        })
+    }
+
+    #[must_use]
+    pub fn removed_by_init(&self) -> &[String] {
+        &self.removed_by_init
     }
 
     /// Takes the slots off the list that `untorn init` has dropped or given up. It may also have
@@ -180,11 +197,6 @@ impl RemovedServers {
 
 #[async_trait]
 impl Removals for RemovedServers {
-    fn contains(&self, server: &str) -> bool {
-        self.former.iter().any(|name| name == server)
-            || self.slots.iter().any(|slot| slot.server == server)
-    }
-
     fn follow(&self, log: &Coordinator) {
         *self.followed.lock() = Some(self.claims(log));
     }

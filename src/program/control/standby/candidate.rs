@@ -347,25 +347,13 @@ impl Candidate {
         self.check_sources()
     }
 
-    /// Checks that the configuration has all of the log's source servers, because a leader removes
-    /// the servers that it lacks.
-    ///
-    /// If another daemon has led, it may have added a server that this configuration does not know
-    /// yet. So a server may be missing only if this daemon's earlier configuration had it, which
-    /// shows that it was removed on purpose.
+    /// Refuses to take over with a configuration that lacks a source server. A daemon with the
+    /// right one may still come, so this one stays a standby.
     fn check_sources(&self) -> Result<(), StartError> {
         let names = Vec::from_iter(self.config.sources.iter().map(|source| source.name()));
         let Some(replayed) = &self.follower.replayed else { return Ok(()) };
-        if self.known_leader.is_none() || names.is_empty() {
-            return Ok(());
-        }
-
-        let missing = replayed.coordinator.unconfigured(&names);
-        match missing.into_iter().find(|(_, name)| !self.config.removed.contains(name)) {
-            Some((_, name)) => Err(StartError::NotYet(format!(
-                "its configuration is missing source server {name}; add it and restart, or stop \
-                 all daemons to remove that server"
-            ))),
+        match replayed.coordinator.missing_source(&names) {
+            Some(problem) => Err(StartError::NotYet(problem.to_string())),
             None => Ok(()),
         }
     }

@@ -8,11 +8,6 @@ use untorn_core::coordinator::Coordinator;
 /// The source servers that were removed from this daemon's configuration.
 #[async_trait]
 pub trait Removals: Send + Sync {
-    /// Whether an earlier configuration of this daemon had the server, which means that the server
-    /// was removed on purpose. Otherwise, a configuration that lacks the server may merely be
-    /// outdated.
-    fn contains(&self, server: &str) -> bool;
-
     /// Takes note of the transaction log that a standby has replayed.
     fn follow(&self, log: &Coordinator);
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use untorn_api::access::Keyring;
 use untorn_applier::leader::grpc::CurrentLeader;
-use untorn_applier::{Applier, ExitReason, StartError};
+use untorn_applier::{Applier, ExitReason, Leadership, StartError};
 use untorn_control::admin::Inspect;
 use untorn_control::admin::elected::ElectedDaemon;
 use untorn_control::admin::inspected::InspectedApplier;
@@ -29,29 +29,29 @@ pub(super) enum Replicator {
 
 impl Replicator {
     /// Opens the tablets immediately. The returned future reads the transaction log, which may take
-    /// a long time.
+    /// a long time. `remove` has the servers that the command line removes.
     pub(super) fn start(
         config: &DaemonConfig,
         removed: &Arc<RemovedServers>,
+        remove: &[String],
         servers: &Servers,
         keys: &mut Keyring,
     ) -> Result<LocalBoxFuture<'static, Result<Self, StartError>>, ServiceError> {
-        Ok(match &config.leader {
-            LeaderConfig::InProcess { log, .. } if log.is_shared() => Candidate::start(candidacy(
-                config,
-                log,
-                Arc::clone(removed),
-                servers.clone(),
-                keys,
-            )?)
-            .map_ok(Box::new)
-            .map_ok(Self::SharedLog)
-            .boxed_local(),
-            _ => Applier::start(components(config, keys)?)
-                .map_ok(Box::new)
-                .map_ok(Self::Standalone)
-                .boxed_local(),
-        })
+        let removable = Some([removed.removed_by_init(), remove].concat());
+        if let LeaderConfig::InProcess { log, .. } = &config.leader
+            && log.is_shared()
+        {
+            let mut candidacy = candidacy(config, log, Arc::clone(removed), servers.clone(), keys)?;
+            candidacy.settings.removable = removable;
+            let candidate = Candidate::start(candidacy);
+            return Ok(candidate.map_ok(Box::new).map_ok(Self::SharedLog).boxed_local());
+        }
+
+        let mut components = components(config, keys)?;
+        if let Leadership::Local { settings, .. } = &mut components.leadership {
+            settings.removable = removable;
+        }
+        Ok(Applier::start(components).map_ok(Box::new).map_ok(Self::Standalone).boxed_local())
     }
 
     /// Returns the admin interface. `uses_lsn` is whether stream positions are PostgreSQL LSNs.

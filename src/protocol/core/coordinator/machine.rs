@@ -63,6 +63,8 @@ pub struct Settings {
     /// Whether no source is configured, here or in another process. A log that once had a source
     /// keeps its commit order.
     pub is_without_source: bool,
+    /// The source servers that an operator has asked to remove. `None` allows any server's removal.
+    pub removable: Option<Vec<String>>,
     /// The log's location, for messages; empty if it has none.
     pub data_dir: String,
     /// The path of the configuration file, for the commands suggested in messages.
@@ -88,6 +90,7 @@ impl Default for Settings {
             follows_schema: false,
             backfills: false,
             is_without_source: false,
+            removable: None,
             data_dir: String::new(),
             config_file: None,
             local: LocalSettings::default(),

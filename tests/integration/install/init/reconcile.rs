@@ -43,6 +43,13 @@ async fn the_command_line_is_the_whole_installation() {
     trial.init(&removal, 0, &["untorn reads it until its restart"]);
     assert!(std::fs::read_to_string(trial.config()).unwrap().starts_with("# Ours.\n"));
 
+    // Without the inventory, the file looks like one from before the source was added.
+    trial.daemon.terminate();
+    trial.start();
+    let remedy = "`untorn run --remove b`, which keeps its rows";
+    trial.daemon.until_status(remedy, |status| status.to_string().contains(remedy)).await;
+    assert_eq!(b.execute("SELECT count(*) FROM pg_replication_slots").await, ["1"]);
+
     // The daemon drops the slot, and the next run everything else. That one also finds a password
     // file missing.
     trial.daemon.terminate();

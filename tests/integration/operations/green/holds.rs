@@ -359,6 +359,7 @@ async fn removing_a_dead_server_tears_nothing_and_deletes_nothing() {
     // The second server dies and is removed. Only the first one tells how the transfers ended.
     bank.site.stop();
     bank.site.sources.pop().unwrap().kill();
+    bank.site.daemon.remove_source("shard-b");
     bank.end(0, "COMMIT", committed).await;
     bank.end(0, "ROLLBACK", aborted).await;
 
@@ -483,6 +484,7 @@ async fn a_renamed_server_does_not_duplicate_rows() {
         site.stop();
         let sections = site.daemon.sections();
         site.daemon.reconfigure(&sections.replace("shard-b", "east").replace("shard_b", "east"));
+        site.daemon.remove_source("shard-b");
         site.daemon.start();
 
         let problem = site.until_problem("server-removal", None).await;

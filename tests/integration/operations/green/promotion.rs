@@ -294,6 +294,7 @@ async fn the_sequences_of_a_lost_and_removed_source_get_a_margin() {
     site.daemon.terminate();
     let mut lost = site.sources.pop().unwrap();
     lost.kill();
+    site.daemon.remove_source("shard-b");
     site.start();
     site.daemon.until_ready().await;
 

@@ -66,6 +66,7 @@ async fn a_copy_a_truncation_a_lost_slot_and_a_removal_spare_the_other_server() 
 
     // A removed server's rows stay untouched, with a warning, until a rebuild.
     site.sources.pop();
+    site.daemon.remove_source("shard-b");
     site.restart();
     site.at_replica("ALTER TABLE customers ADD vip bool").await;
     site.at_source("ALTER TABLE customers ADD vip bool DEFAULT true").await;

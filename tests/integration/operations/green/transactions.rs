@@ -75,6 +75,7 @@ async fn a_removed_server_had_a_part(variant: Variant) {
     let checked = site.daemon.config_command(&["check", "--connect"]);
     let text = String::from_utf8([checked.stdout, checked.stderr].concat()).unwrap();
     assert!(text.contains("pay-8") && !text.contains("pay-7"), "only one may lack a part: {text}");
+    site.daemon.remove_source("shard-b");
     site.start();
     if let Some(replica) = site.replica_server() {
         until_true(replica, "SELECT array_agg(id ORDER BY id) = '{1,2,3,11,12}' FROM accounts")

@@ -113,6 +113,7 @@ async fn a_lost_one_is_given_up_with_its_slot_or_its_server() {
 
     lose(&mut site, 2).await;
     site.sources.pop();
+    site.daemon.remove_source("shard-b");
     site.at_source("INSERT INTO ends VALUES (3)").await;
     let sections = site.daemon.sections();
     let kept = sections.split("\n[").filter(|section| !section.contains("\"shard-b\""));

@@ -96,6 +96,12 @@ async fn shards_come_and_go_and_leave_no_slot() {
     site.upgrade(&three);
     site.assert_replicates(&three).await;
 
+    let refusal = site.release.deploy(&first, "rollback").unwrap_err();
+    assert!(refusal.contains("s2, which a rollback cannot remove"), "{refusal}");
+    site.assert_replicates(&three).await;
+    values.remove(2, "keep", false);
+    site.upgrade(&values);
+    values.removed.clear();
     site.release.deploy(&first, "rollback").unwrap();
     site.assert_replicates(&values).await;
     assert_eq!(site.shards_with_slots().await, shards([0, 1]));

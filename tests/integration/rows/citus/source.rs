@@ -206,6 +206,7 @@ async fn a_node_that_is_missing_or_named_twice_never_shows_part_of_a_table() {
         (&[0, 1], missing),
         (&[0, 1, 1], "are both Citus group 1"),
     ];
+    daemon.remove_source("node-2");
     for (stage, (nodes, cause)) in stages.into_iter().enumerate() {
         daemon.reconfigure(&source(&cluster, nodes, ""));
         daemon.start();

@@ -62,7 +62,11 @@ impl Revision<'_> {
             }
             Some(rows) => Some(rows),
             None if options.is_rollback => {
-                Some(if can_keep { RemovedRows::Keep } else { RemovedRows::Delete })
+                self.refuse(format!(
+                    "init.sources lacks the source {name}, which a rollback cannot remove; upgrade \
+                     to the earlier values instead, and add it to init.removedSources"
+                ));
+                None
             }
             None => {
                 self.refuse(match options.values {

@@ -13,6 +13,7 @@ use crate::coordinator::Coordinator;
 use crate::coordinator::log::{Awaited, CommitOrder, CopyState, Item};
 use crate::coordinator::transactions::state::{Joining, StartPhase, StreamRecord};
 use crate::planted::{Bug, planted};
+use crate::problem::{Kind, Problem, command};
 use crate::record::{HybridTime, OpId, SourceTabletId};
 
 impl Coordinator {
@@ -31,6 +32,24 @@ impl Coordinator {
             .filter(is_removed)
             .map(|s| (s.stream, s.name.clone()))
             .collect()
+    }
+
+    /// Returns a server that a configuration with these names lacks, although nobody has asked to
+    /// remove it. Such a configuration may be outdated, and would tear that server's transactions.
+    /// One without any names removes nothing.
+    #[must_use]
+    pub fn missing_source(&self, names: &[&str]) -> Option<Problem> {
+        let removable = self.settings.removable.as_ref().filter(|_| !names.is_empty())?;
+        let mut missing = self.unconfigured(names).into_iter().map(|(_, name)| name);
+        let name = missing.find(|name| !removable.contains(name))?;
+        let rows = if self.settings.read_directly { "keeps" } else { "deletes" };
+        let remedy = format!(
+            "restore its entry, and restart; or remove it with `{}`, which {rows} its rows (in the \
+             chart, list it in removedSources)",
+            command("run --remove", &name)
+        );
+        let message = format!("the configuration is missing source server {name}");
+        Some(Problem::new(Kind::ServerRemoval, message).with_remedy(remedy))
     }
 
     /// Applies the configured list of streams: joins those that the log does not know, and removes
