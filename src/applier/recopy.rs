@@ -14,7 +14,7 @@ use untorn_api::leader::{LeaderError, StreamState};
 use untorn_api::source::SourceError;
 use untorn_core::coordinator::{Coordinator, Promise};
 use untorn_core::limits::CONNECT_TIMEOUT;
-use untorn_core::problem::Kind;
+use untorn_core::problem::{DELETE_REMOVED_ROWS, Kind};
 use untorn_core::record::HybridTime;
 
 /// How often a stream is checked for whether it has tried to connect.
@@ -24,11 +24,102 @@ impl Inspector {
     /// Requests new copies of a stream's tables, of one table, or of one stream's part of a table.
     /// With neither a stream nor a table, requests a rebuild.
     ///
-    /// Returns the requested tables by stream and name, or why there are none.
+    /// Returns the requested tables by stream and name, or why there are none. A request that would
+    /// delete the rows of a removed server is refused.
     ///
     /// # Errors
     /// Another process leads, or the leader has exited.
     pub async fn recopy(
+        &self,
+        stream: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<RecopyResult, LeaderError> {
+        if let Some((table, server)) = self.rows_deleted_by_copy(stream, table).await? {
+            return Ok(Err(format!(
+                "a copy of {table} would delete the rows of the removed source server {server}, \
+                 which may exist nowhere else; save those that you need in another table, and add \
+                 {DELETE_REMOVED_ROWS}"
+            )));
+        }
+        self.request_copies(stream, table).await
+    }
+
+    /// Like [`Self::recopy`], but deletes the rows of removed servers from the copied tables. A
+    /// rebuild deletes them from all tables.
+    ///
+    /// # Errors
+    /// Another process leads, or the leader has exited.
+    pub async fn recopy_without_removed_rows(
+        &self,
+        stream: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<RecopyResult, LeaderError> {
+        if stream.is_none() && table.is_none() {
+            // The rebuild itself may be what makes the replica usable again, so it does not wait.
+            let emptied = self.empty_abandoned_tables().await?;
+            let copied = self.request_copies(None, None).await?;
+            return Ok(match emptied {
+                Err(cause) if copied.is_ok() => Err(format!(
+                    "the rebuild has begun, but the tables that only removed servers had keep \
+                     their rows: {cause}; repeat the command after the rebuild"
+                )),
+                _ => copied,
+            });
+        }
+
+        let is_ineffective = |log: &Coordinator, _| {
+            log.state().parts.removals.has_source_column && !log.removed_with_rows().is_empty()
+        };
+        if self.query(is_ineffective).await? {
+            return Ok(Err(format!(
+                "with the source column, {DELETE_REMOVED_ROWS} needs --all; other copies keep \
+                 those rows"
+            )));
+        }
+        let result = self.request_copies(stream, table).await?;
+        let tables = result.iter().flatten().map(|(_, table)| table.clone()).collect();
+        let leader = self.leader_handle()?;
+        leader.update(move |coordinator, now| allow_deletions(coordinator, now, &tables)).await?;
+        Ok(result)
+    }
+
+    /// See [`Coordinator::rows_deleted_by_copy`].
+    ///
+    /// # Errors
+    /// Another process leads, or the leader has exited.
+    pub async fn rows_deleted_by_copy(
+        &self,
+        stream: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<Option<(String, String)>, LeaderError> {
+        let stream = stream.map(str::to_owned);
+        let table = table.map(str::to_owned);
+        self.query(move |log, _| log.rows_deleted_by_copy(stream.as_deref(), table.as_deref()))
+            .await
+    }
+
+    /// Deletes the rows of the tables that only removed servers had, or returns why it cannot.
+    ///
+    /// # Errors
+    /// Another process leads, or the leader has exited.
+    pub async fn empty_abandoned_tables(&self) -> Result<Result<(), String>, LeaderError> {
+        let Some(tables) = self.query(|log, _| log.abandoned_tables()).await? else {
+            return Ok(Err("a source server is still joining or leaving".to_owned()));
+        };
+        let reader = self.reader().filter(|_| !tables.is_empty());
+        let Some(replica) = reader.as_ref().and_then(|reader| reader.comparisons()) else {
+            return Ok(Ok(()));
+        };
+        if let Err(error) = replica.empty_tables(&tables).await {
+            return Ok(Err(error.to_string()));
+        }
+
+        // The log forgets the rows only now, so that a crash leads to another attempt.
+        let forget = move |log: &mut Coordinator, now| forget_rows(log, now, &tables);
+        self.leader_handle()?.update(forget).await.map(Ok)
+    }
+
+    async fn request_copies(
         &self,
         stream: Option<&str>,
         table: Option<&str>,
@@ -69,9 +160,6 @@ impl Inspector {
                 .await?
         };
         let Ok(copied) = result else { return Ok(result) };
-
-        let tables = copied.iter().map(|(_, table)| table.clone()).collect();
-        leader.update(move |coordinator, now| allow_deletions(coordinator, now, &tables)).await?;
 
         // Streams and tablets may have stopped at an error that the copy fixes.
         for context in self.streams.iter() {
@@ -175,8 +263,7 @@ fn begin_rebuild(coordinator: &mut Coordinator, now: HybridTime) -> Promise<Reco
     }
 }
 
-/// Lets the copies of these tables delete the rows of removed servers, which an automatic copy may
-/// not do.
+/// Lets the copies of these tables delete the rows of removed servers.
 fn allow_deletions(
     coordinator: &mut Coordinator,
     now: HybridTime,
@@ -190,10 +277,19 @@ fn allow_deletions(
         .streams
         .iter()
         .any(|record| !record.left && state.may_duplicate_rows(record.stream).is_some());
-    if !state.parts.removals.has_source_column && !is_renamed {
-        for table in tables {
-            coordinator.handle_may_delete(now, table);
-        }
+    if is_renamed {
+        return Promise { after: coordinator.durable(), value: () };
+    }
+    forget_rows(coordinator, now, tables)
+}
+
+fn forget_rows(
+    coordinator: &mut Coordinator,
+    now: HybridTime,
+    tables: &BTreeSet<String>,
+) -> Promise<()> {
+    for table in tables {
+        coordinator.handle_may_delete(now, table);
     }
     Promise { after: coordinator.state().commits.position, value: () }
 }

@@ -539,9 +539,8 @@ pub fn admin_calls() -> Vec<Vec<u8>> {
     let safe = scan(Some(At::Safe(admin_pb::Safe {})));
     let latest = scan(Some(At::Latest(admin_pb::Latest {})));
     let at = scan(Some(At::HybridTime(1 << 20)));
-    let recopy =
-        admin_pb::RecopyRequest { tablet: None, table: Some("public.t".into()), all: false }
-            .encode_to_vec();
+    let recopy = admin_pb::RecopyRequest { table: Some("public.t".into()), ..Default::default() }
+        .encode_to_vec();
     let verify = admin_pb::VerifyRequest { table: "public.t".into() }.encode_to_vec();
     let mut all = Vec::new();
     for entry in super::formats::sample_facts() {

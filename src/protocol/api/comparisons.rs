@@ -7,6 +7,7 @@
 use crate::tablet::Result;
 use async_trait::async_trait;
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::SystemTime;
 use untorn_core::ranges::proof::Watch;
@@ -111,6 +112,9 @@ pub trait Comparisons: Send + Sync {
 
     /// Durably requests a repair. Returns why not, if the table had better be copied.
     async fn request_repair(&self, table: &TableSchema) -> Result<Option<Cause>>;
+
+    /// Deletes all rows of these tables in one transaction. No stream may provide them any more.
+    async fn empty_tables(&self, names: &BTreeSet<String>) -> Result;
 
     /// Returns a table's size in bytes.
     async fn size(&self, table: &TableSchema) -> Result<u64>;

@@ -289,6 +289,9 @@ impl fmt::Display for Problem {
 /// The command that copies everything again, and replaces the replicated rows in one step.
 pub const REBUILD: &str = "untorn recopy --all";
 
+/// The option with which `untorn recopy` may delete the rows of removed source servers.
+pub const DELETE_REMOVED_ROWS: &str = "--delete-removed-rows";
+
 /// Returns the command line `untorn WORDS ARGUMENT`, safe to paste into a shell.
 #[must_use]
 pub fn command(words: &str, argument: &str) -> String {

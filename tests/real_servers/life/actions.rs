@@ -12,6 +12,8 @@ use untorn_support::postgres::execute;
 /// The maximum number of sources at a time.
 const MAX_SOURCES: usize = 3;
 
+const DELETE_REMOVED_ROWS: &str = "--delete-removed-rows";
+
 impl World {
     pub async fn act(&mut self, action: &Action) -> Result<(), Failure> {
         self.require_sound()?;
@@ -142,9 +144,22 @@ impl World {
         Err(self.failure(Kind::Blocked, sql.to_owned()))
     }
 
+    /// Lets a command that copies tables delete the rows of removed servers, if it would.
+    pub fn consenting(&self, line: &str) -> String {
+        let deletes = line.contains("recopy --")
+            && (line.contains("--all") || !self.setup.source_column)
+            && !self.removed.is_empty();
+        if deletes && !line.contains(DELETE_REMOVED_ROWS) {
+            format!("{line} {DELETE_REMOVED_ROWS}")
+        } else {
+            line.to_owned()
+        }
+    }
+
     fn command(&mut self, line: &str) {
         if self.untorn.state() == State::Running {
-            let refusal = self.untorn.run(line).err().map(|error| format!("  -- failed: {error}"));
+            let line = self.consenting(line);
+            let refusal = self.untorn.run(&line).err().map(|error| format!("  -- failed: {error}"));
             self.note(format!("untorn {line}{}", refusal.unwrap_or_default()));
         }
     }
@@ -152,7 +167,7 @@ impl World {
     async fn repair(&mut self, table: &str) -> Result<(), Failure> {
         let delete = format!("DELETE FROM {table} WHERE id = (SELECT min(id) FROM {table})");
         self.at_replica(&format!("{}; {delete}", untorn_support::postgres::AS_REPLICA)).await?;
-        let line = format!("recopy --table public.{table}");
+        let line = self.consenting(&format!("recopy --table public.{table}"));
         self.note(format!("untorn {line}"));
         self.untorn.run(&line).map(drop).map_err(|error| self.failure(Kind::RemedyFailed, error))
     }

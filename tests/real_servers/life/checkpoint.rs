@@ -156,7 +156,11 @@ async fn follow(
     let mut servers: Vec<_> =
         world.sources.iter().map(|source| (source.name.as_str(), &source.server)).collect();
     servers.extend(world.replica.iter().map(|replica| (REPLICA, replica)));
-    let outcome = world.untorn.follow(&servers, problem).await;
+    let mut consented = problem.clone();
+    for command in consented["commands"].as_array_mut().into_iter().flatten() {
+        *command = world.consenting(command.as_str().unwrap_or_default()).into();
+    }
+    let outcome = world.untorn.follow(&servers, &consented).await;
     followed.insert(remedy, (times + 1, Instant::now()));
     let Err(error) = outcome else { return Ok(()) };
     // The last table check may predate the moment at which the schedule itself undid the cause.

@@ -122,7 +122,8 @@ pub struct InitArgs {
     /// restart also removes untorn from that server
     #[arg(long, value_name = "NAME[=URL]", requires = "reconcile")]
     remove: Vec<String>,
-    /// Like --remove, but delete its rows, for which a PostgreSQL replica is rebuilt
+    /// Like --remove, but delete its rows. If other sources share its tables, a PostgreSQL replica
+    /// is rebuilt for that
     #[arg(long, value_name = "NAME[=URL]", requires = "reconcile")]
     remove_with_rows: Vec<String>,
     /// Stop trying to clean this removed source, because its server no longer exists

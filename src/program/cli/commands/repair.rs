@@ -6,7 +6,7 @@ use crate::args::{AdminArgs, ConfirmArgs};
 use crate::error::CommandError;
 use clap::Args;
 use std::io::Write;
-use untorn_api::proto::admin::SkipRequest;
+use untorn_api::proto::admin::{RecopyRequest, SkipRequest};
 use untorn_control::admin::Trimmed;
 use untorn_control::admin::local::LocalClient;
 use untorn_control::terminal::Format;
@@ -40,7 +40,9 @@ pub async fn skip(args: &SkipArgs, out: &mut impl Write) -> Result<(), CommandEr
         table: args.table.clone(),
     };
     let question = match &args.table {
-        Some(table) => format!("Accept for good that table {table} differs from its source?"),
+        Some(table) => {
+            format!("Accept for good the loss or difference that the status reports for {table}?")
+        }
         None => {
             format!("Skip transaction {}? The replica will lack its writes.", request.transaction)
         }
@@ -107,6 +109,10 @@ pub struct RecopyArgs {
     /// until then
     #[arg(long, conflicts_with_all = ["tablet", "table"])]
     all: bool,
+    /// Delete the rows that removed source servers have left in the copied tables. With --all,
+    /// delete them from every table
+    #[arg(long)]
+    delete_removed_rows: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
     #[command(flatten)]
@@ -128,8 +134,13 @@ pub async fn recopy(args: &RecopyArgs, out: &mut impl Write) -> Result<(), Comma
         args.admin.connect().await?
     };
 
-    // With `--all`, both arguments are `None`, which requests a rebuild.
-    let copies = client.recopy(args.tablet.as_deref(), args.table.as_deref()).await?;
+    let request = RecopyRequest {
+        tablet: args.tablet.clone(),
+        table: args.table.clone(),
+        all: args.all,
+        delete_removed_rows: args.delete_removed_rows,
+    };
+    let copies = client.request_copies(request).await?;
 
     if args.all && args.format == Format::Text {
         writeln!(out, "rebuilding the replica; untorn status shows the progress")?;

@@ -168,7 +168,16 @@ impl AdminClient {
             tablet: tablet.map(str::to_owned),
             table: table.map(str::to_owned),
             all: tablet.is_none() && table.is_none(),
+            delete_removed_rows: false,
         };
+        self.request_copies(request).await
+    }
+
+    /// Like [`Self::recopy`], with all options.
+    pub async fn request_copies(
+        &mut self,
+        request: proto::RecopyRequest,
+    ) -> Result<Vec<(String, String)>, ClientError> {
         let response = self.service.recopy(request).await.map_err(client_error)?;
         Ok(response.into_inner().tables.into_iter().map(|copy| (copy.tablet, copy.table)).collect())
     }

@@ -105,7 +105,9 @@ impl Inspect for InspectedApplier {
         tablet: Option<&str>,
         table: Option<&str>,
     ) -> Result<Vec<(String, String)>, RecopyError> {
+        // A repair would delete the rows of removed servers too.
         if let (None, Some(table)) = (tablet, table)
+            && let Ok(None) = self.inspector.rows_deleted_by_copy(None, Some(table)).await
             && let Some(parts) = request_repair(&self.inspector, table).await
         {
             return Ok(parts);

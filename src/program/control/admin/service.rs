@@ -54,6 +54,19 @@ impl Service {
         Ok(proto::SkipResponse { accepted, ..Default::default() })
     }
 
+    async fn recopy_without_removed_rows(
+        &self,
+        tablet: Option<&str>,
+        table: Option<&str>,
+    ) -> Result<Vec<(String, String)>, RecopyError> {
+        let applier =
+            self.inspect.applier().map_err(|error| RecopyError::NotLeader(error.to_string()))?;
+        let result = applier.recopy_without_removed_rows(tablet, table).await;
+        result
+            .map_err(|error| RecopyError::NotLeader(error.to_string()))?
+            .map_err(RecopyError::Refused)
+    }
+
     /// Fails on a standby, which knows of no transactions and must not report that there are none.
     fn reject_on_standby(&self) -> Result<(), Status> {
         match self.inspect.redirect() {
@@ -169,7 +182,7 @@ impl AdminService for Service {
         request: Request<proto::RecopyRequest>,
     ) -> Result<Response<proto::RecopyResponse>, Status> {
         let peer = request.extensions().get::<Peer>().cloned();
-        let proto::RecopyRequest { tablet, table, all } = request.into_inner();
+        let proto::RecopyRequest { tablet, table, all, delete_removed_rows } = request.into_inner();
 
         // A rebuild has to be requested explicitly, so that an empty request cannot start one.
         if all != (tablet.is_none() && table.is_none()) {
@@ -177,10 +190,17 @@ impl AdminService for Service {
                 "specify a source tablet, a table, or both; or only `all`",
             ));
         }
-        let result = self.inspect.recopy(tablet.as_deref(), table.as_deref()).await;
+        let result = if delete_removed_rows {
+            self.recopy_without_removed_rows(tablet.as_deref(), table.as_deref()).await
+        } else {
+            self.inspect.recopy(tablet.as_deref(), table.as_deref()).await
+        };
         let mut subject: Vec<String> = tablet.into_iter().chain(table).collect();
         if all {
             subject.push("all".to_owned());
+        }
+        if delete_removed_rows {
+            subject.push("without the rows of removed servers".to_owned());
         }
         audit(peer.as_ref(), "recopy", &subject.join(" "), &result);
         let copies = result.map_err(|error| match error {

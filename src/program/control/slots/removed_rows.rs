@@ -1,7 +1,7 @@
 //! Deletes the rows of removed sources from a PostgreSQL replica, if the inventory says so.
 //!
-//! That takes a rebuild. Nothing else can tell a row's source in every table, and removes the rows
-//! of all tables in one transaction.
+//! The tables that only removed sources had are emptied. Those that others share need a rebuild.
+//! Nothing else can tell a row's source in every table, and removes all those rows together.
 
 use crate::admin::Inspect;
 use crate::config::inventory::{Inventory, RemovedRows};
@@ -23,7 +23,7 @@ pub async fn delete_removed_rows(config: DaemonConfig, daemon: Arc<dyn Inspect>,
             && !inventory.former_sources.is_empty()
             && let Ok(applier) = daemon.applier()
         {
-            obstacle = rebuild_if_wanted(&inventory, &applier, &*daemon).await.err();
+            obstacle = delete_if_wanted(&inventory, &applier).await.err();
             replace_shared_tables(&config.source, &applier).await;
         }
         notices.set("removed rows", Vec::from_iter(obstacle));
@@ -48,11 +48,7 @@ async fn replace_shared_tables(source: &SourceConfig, applier: &Inspector) {
     }
 }
 
-async fn rebuild_if_wanted(
-    inventory: &Inventory,
-    applier: &Inspector,
-    daemon: &dyn Inspect,
-) -> Result<(), Problem> {
+async fn delete_if_wanted(inventory: &Inventory, applier: &Inspector) -> Result<(), Problem> {
     let Ok(with_rows) = applier.query(|log, _| log.removed_with_rows()).await else {
         return Ok(());
     };
@@ -73,10 +69,16 @@ async fn rebuild_if_wanted(
         let cause = format!("those of {} would be deleted with them", kept.join(", "));
         return Err(remaining(&cause).with_remedy("choose the same for all removed sources"));
     }
+
+    // The errors that are ignored mean that the leader has exited. The next one tries again.
+    let Ok(emptied) = applier.empty_abandoned_tables().await else { return Ok(()) };
+    emptied.map_err(|cause| remaining(&cause).with_remedy("untorn keeps trying"))?;
+    let Ok(Some(_)) = applier.rows_deleted_by_copy(None, None).await else { return Ok(()) };
+
     // The log forgets these rows with the entry that begins the rebuild, so there is only one.
     tracing::info!(sources = deleted, "rebuilding the replica without the removed sources");
-    match daemon.recopy(None, None).await {
-        Ok(_) => Ok(()),
-        Err(error) => Err(remaining(&format!("a rebuild cannot begin: {error}"))),
+    match applier.recopy_without_removed_rows(None, None).await {
+        Ok(Err(refusal)) => Err(remaining(&format!("a rebuild cannot begin: {refusal}"))),
+        Ok(Ok(_)) | Err(_) => Ok(()),
     }
 }

@@ -9,7 +9,7 @@ mod records;
 mod repair;
 
 use crate::error::ReplicaError;
-use crate::follow::Follower;
+use crate::follow::{Follower, empty_existing};
 use crate::limits::{COMPARISON_LOCK_TIMEOUT_MS, ONLINE_REPAIR_BYTES_MIN};
 use crate::options::ReplicaOptions;
 use crate::sessions::advance::Advance;
@@ -20,12 +20,14 @@ use crate::state::connection::Connection;
 use crate::state::incomplete::IncompleteTables;
 use crate::state::large_transactions::LargeTransactions;
 use crate::state::sources::KnownSources;
+use crate::state::table_parts::visible_tables;
 use crate::state::tables::ReplicaTables;
 use crate::state::watches::Watches;
 use crate::tables::info::TableInfo;
 use crate::tables::names::quoted;
 use crate::tables::policy::{CURRENT_VERSION, LookupPolicy, MissingPolicy};
 use async_trait::async_trait;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::sync::MutexGuard;
 use untorn_api::comparisons::{
@@ -188,6 +190,36 @@ impl Comparer {
         }
     }
 
+    async fn empty_tables_in(
+        &self,
+        turn: &mut Turn<'_>,
+        names: &BTreeSet<String>,
+    ) -> Result<(), ReplicaError> {
+        // The last rows of a part precede the switch that hides it.
+        let mut changing = visible_tables(&*self.staging);
+        for (table, _, switch) in self.staging.switches() {
+            if switch.position > turn.server.progress.position {
+                changing.insert(table);
+            }
+        }
+        let schemas = self.staging.known_schemas().await?;
+        if schemas.iter().any(|it| changing.contains(&it.table) && names.contains(&it.name)) {
+            let cause = "the replica has not applied the removal yet";
+            return Err(TabletError::Indeterminate(cause.into()).into());
+        }
+
+        turn.begin().await?;
+        let quoted_names = Vec::from_iter(names.iter().map(|name| quoted(name)));
+        for server in 0..turn.session.count() {
+            let emptied = empty_existing(&mut turn.session.at(server).sql, &quoted_names).await;
+            if let Err(failure) = emptied {
+                turn.session.roll_back().await?;
+                return Err(failure.into());
+            }
+        }
+        turn.commit().await
+    }
+
     async fn request_repair_in(
         &self,
         turn: &mut Turn<'_>,
@@ -290,6 +322,12 @@ impl Comparisons for Comparer {
         let mut turn = self.take_turn().await?;
         let requested = Box::pin(self.request_repair_in(&mut turn, table)).await;
         self.end_turn(turn, requested).await
+    }
+
+    async fn empty_tables(&self, names: &BTreeSet<String>) -> Result<()> {
+        let mut turn = self.take_turn().await?;
+        let emptied = Box::pin(self.empty_tables_in(&mut turn, names)).await;
+        self.end_turn(turn, emptied).await
     }
 
     async fn size(&self, table: &TableSchema) -> Result<u64> {

@@ -73,6 +73,22 @@ async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Empties those of these quoted tables that exist, including a partitioned table's partitions.
+pub(crate) async fn empty_existing(sql: &mut Sql, tables: &[String]) -> Result<(), Failure> {
+    let leaves = "
+        SELECT DISTINCT c.oid::regclass::text AS name
+        FROM pg_catalog.unnest($1::text[]) AS quoted
+        CROSS JOIN pg_catalog.to_regclass(quoted) AS root
+        LEFT JOIN pg_catalog.pg_partition_tree(root) AS tree ON true
+        JOIN pg_catalog.pg_class c ON c.oid = coalesce(tree.relid, root) AND c.relkind = 'r'";
+    // A policy must not hide rows from the deletion.
+    sql.text("SET LOCAL row_security = off").await?;
+    for row in sql.query(leaves, &[&tables]).await? {
+        empty(sql, row.try_get("name")?).await?;
+    }
+    Ok(())
+}
+
 /// A table that has left the publications of all servers whose rows it has.
 struct Departed {
     /// The table's quoted name.

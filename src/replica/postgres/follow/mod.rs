@@ -50,7 +50,7 @@ mod with_rows;
 pub(crate) use alterations::Alterations;
 pub(crate) use alterations::log_alterations;
 pub(crate) use catch_up::CatchUp;
-pub(crate) use dropped_parts::DroppedParts;
+pub(crate) use dropped_parts::{DroppedParts, empty_existing};
 pub(crate) use guard::AccessGuard;
 pub(crate) use keys::KeyChanges;
 pub(crate) use migrator::Migrator;

@@ -2,6 +2,7 @@
 
 use super::Trial;
 use crate::migrations::follow_schema::until_followed;
+use crate::tablets::cdc_source::output_text;
 use std::path::PathBuf;
 use untorn_support::postgres::Postgres;
 
@@ -92,4 +93,95 @@ async fn the_urls_are_revised_though_their_old_certificate_is_gone() {
     trial.replica = replica.url("postgres");
     trial.init(&["--yes", "--reconcile"], 0, &[]);
     assert_eq!(count(&trial), 0);
+}
+
+/// Runs `init --reconcile` for the first source alone, and restarts the daemon with the result.
+fn keep_only_the_first_source(trial: &mut Trial, options: &[&str]) {
+    trial.sources.truncate(1);
+    trial.init(&[&["--yes", "--reconcile"], options].concat(), 0, &[]);
+    trial.daemon.terminate();
+    let inventory = |config: PathBuf| config.with_extension("inventory.json");
+    std::fs::copy(inventory(trial.config()), inventory(trial.daemon.config())).unwrap();
+    trial.start();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn kept_rows_are_deleted_only_by_a_command_that_says_so() {
+    let (a, b, replica) =
+        tokio::join!(Postgres::start(), Postgres::start(), Postgres::start_replica());
+    for (source, id) in [(&a, 1), (&b, 2)] {
+        for table in ["orders", "items"] {
+            let sql = format!(
+                "CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES ({id})"
+            );
+            source.execute(&sql).await;
+        }
+    }
+    let sources = [format!("a={}", a.url("postgres")), format!("b={}", b.url("postgres"))];
+    let mut trial = Trial::new(sources, replica.url("postgres"));
+    trial.init(&["--yes"], 0, &[]);
+    trial.start();
+    b.execute("CREATE TABLE only_b (id int PRIMARY KEY); INSERT INTO only_b VALUES (2)").await;
+    replica.until_rows("SELECT 1 FROM pg_tables WHERE tablename = 'only_b'").await;
+    trial.daemon.until_green();
+    keep_only_the_first_source(&mut trial, &["--remove=b"]);
+    trial.daemon.until_green();
+
+    let run = |line: &str| trial.daemon.admin_command(&Vec::from_iter(line.split(' ')));
+    assert!(!run("skip --table *").status.success(), "no copy waits for permission");
+    for request in ["--table public.orders", "--server a", "--all"] {
+        let refusal = output_text(&run(&format!("recopy {request}")));
+        assert!(refusal.contains("rows of the removed source server b"), "{refusal}");
+    }
+    let counts = "SELECT (SELECT count(*) FROM orders), (SELECT count(*) FROM items), count(*)
+        FROM only_b";
+    assert_eq!(replica.execute(counts).await, ["2|2|1"]);
+
+    for (request, left) in [("--table public.orders", "1|2|1"), ("--all", "1|1|0")] {
+        let output = run(&format!("recopy {request} --delete-removed-rows"));
+        assert!(output.status.success(), "{output:?}");
+        trial.daemon.until_green();
+        assert_eq!(replica.execute(counts).await, [left]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_tenant_s_rows_are_deleted_without_a_copy() {
+    let (a, b, replica) =
+        tokio::join!(Postgres::start(), Postgres::start(), Postgres::start_replica());
+    let schema = "CREATE ROLE app; CREATE TABLE users (id int PRIMARY KEY);
+        CREATE TABLE events (who int REFERENCES users) PARTITION BY LIST (who);
+        CREATE TABLE events_1 PARTITION OF events DEFAULT;
+        INSERT INTO users VALUES (1); INSERT INTO events VALUES (1);
+        CREATE MATERIALIZED VIEW members AS TABLE users;
+        ALTER TABLE users OWNER TO app, ENABLE ROW LEVEL SECURITY";
+    tokio::join!(a.execute(schema), b.execute(schema));
+    let sources = [format!("a={}", a.url("postgres")), format!("b={}", b.url("postgres"))];
+    let mut trial = Trial::new(sources, replica.url("postgres"));
+    trial.init(&["--yes", "--schema-per-source"], 0, &[]);
+    trial.start();
+    until_followed(&trial.daemon).await;
+    // A relation that is gone, or cannot be read, has no rows either.
+    let rows_of = |schema: &str| {
+        format!(
+            "SELECT coalesce(sum(CASE WHEN relispopulated THEN cardinality(xpath('//row',
+                 query_to_xml('TABLE ' || oid::regclass, false, false, ''))) END), 0) AS count
+             FROM pg_class
+             WHERE relnamespace = to_regnamespace('{schema}') AND relkind IN ('r', 'm')"
+        )
+    };
+    replica.until_rows(&format!("SELECT 1 FROM ({}) rows WHERE count = 3", rows_of("b"))).await;
+
+    // A rebuild neither deletes nor forgets the rows of a tenant that were kept.
+    keep_only_the_first_source(&mut trial, &["--schema-per-source", "--remove=b"]);
+    trial.daemon.until_green();
+    assert!(trial.daemon.admin_command(&["recopy", "--all"]).status.success());
+    trial.daemon.until_green();
+    assert_eq!(replica.execute("SELECT count(*) FROM b.users, b.events").await, ["1"]);
+
+    keep_only_the_first_source(&mut trial, &["--schema-per-source", "--remove-with-rows=b"]);
+    replica.until_rows(&format!("SELECT 1 FROM ({}) rows WHERE count = 0", rows_of("b"))).await;
+    trial.daemon.until_green();
+    assert_eq!(trial.daemon.copied_rows(), 0);
+    assert_eq!(replica.execute("SELECT count(*) FROM a.users, a.events").await, ["1"]);
 }

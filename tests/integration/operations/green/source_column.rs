@@ -73,7 +73,8 @@ async fn a_copy_a_truncation_a_lost_slot_and_a_removal_spare_the_other_server() 
     until_true(site.replica(), "SELECT vip FROM customers WHERE id = 2").await;
     assert_eq!(site.replica().execute(VERSIONS).await, versions);
     site.until("a warning", |status| status["warnings"][0].as_str()?.find("shard-b")).await;
-    site.run(&["recopy", "--all"]);
+    assert!(!site.daemon.admin_command(&["recopy", "--all"]).status.success());
+    site.run(&["recopy", "--all", "--delete-removed-rows"]);
     site.green("a rebuild").await;
 }
 

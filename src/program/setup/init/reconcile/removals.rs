@@ -104,10 +104,6 @@ impl Revision<'_> {
                 (Some(RemovedRows::Keep), RemovedRows::Delete) => {
                     source.rows = Some(RemovedRows::Delete);
                     self.change(format!("delete the rows of {name}"));
-                    self.warn(format!(
-                        "if `untorn skip --table` has ended the warning about the rows of {name}, \
-                         only `untorn recopy --all` deletes them"
-                    ));
                     deletes = true;
                 }
                 (Some(RemovedRows::Delete), RemovedRows::Keep) => {
@@ -126,8 +122,8 @@ impl Revision<'_> {
         let kept = Vec::from_iter(kept);
         if kept.is_empty() {
             self.warn(
-                "to delete rows, untorn copies all tables again; readers keep the old rows until \
-                 then, and excluded tables keep theirs"
+                "to delete rows from tables that other sources share, untorn copies all tables \
+                 again; readers keep the old rows until then, and excluded tables keep theirs"
                     .to_owned(),
             );
         } else {

@@ -183,9 +183,12 @@ pub struct RecopyRequest {
     /// `schema.table`.
     #[prost(string, optional, tag = "2")]
     pub table: ::core::option::Option<::prost::alloc::string::String>,
-    /// Rebuilds the replica: copies every table with new slots. Excludes the other fields.
+    /// Rebuilds the replica: copies every table with new slots. Excludes the fields above.
     #[prost(bool, tag = "3")]
     pub all: bool,
+    /// Deletes the rows of removed source servers from the copied tables, instead of refusing to.
+    #[prost(bool, tag = "4")]
+    pub delete_removed_rows: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RecopyResponse {

@@ -5,9 +5,10 @@
 //! code that hides the table or requests its copy.
 
 use super::recopying::{RecopiedTables, RecopyError};
-use crate::coordinator::log::{Awaited, CommitOrder, Fact, HoldItem, Item, Report};
+use crate::coordinator::log::{Awaited, CommitOrder, Fact, HoldItem, Item, RemovalItem, Report};
 use crate::coordinator::{Coordinator, Promise};
 use crate::record::{Epoch, HybridTime};
+use std::collections::BTreeSet;
 
 impl Coordinator {
     /// Holds readers if the report commits a transaction that may have a part on a joining server.
@@ -106,6 +107,11 @@ impl Coordinator {
             self.finish_removal(now, stream);
         }
 
+        // The log forgets the tables of a server that rejoins before it was ever visible.
+        let kept = self.state().parts.removals.kept_rows.iter().map(|(table, _)| table);
+        let mut rebuilt: BTreeSet<String> =
+            kept.filter(|table| self.state().is_provided(table, None)).cloned().collect();
+
         let mut tables = Vec::new();
         for (stream, name) in streams {
             let copies = self.state().copies(stream);
@@ -121,7 +127,13 @@ impl Coordinator {
         // The rebuild is logged last, because the items above may span several entries, and a crash
         // between them must not make the replica replace its rows with only some servers' copies.
         let column = self.source_column_change();
-        self.log.add_together(now, [Item::Hold(HoldItem::Rebuild)].into_iter().chain(column));
+        rebuilt.retain(|table| !self.state().is_provided(table, None));
+        let mut items = vec![Item::Hold(HoldItem::Rebuild)];
+        items.extend(column);
+        items.extend(
+            rebuilt.into_iter().map(|table| Item::Removal(RemovalItem::MayDelete { table })),
+        );
+        self.log.add_together(now, items);
         self.settle(now);
         Ok(self.log.promise(tables))
     }

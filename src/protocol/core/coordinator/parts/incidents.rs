@@ -110,8 +110,12 @@ impl Coordinator {
             .filter(|(_, table)| name == "*" || matches_table(name, table));
         let parts: Vec<_> = parts.collect();
 
-        // Accepting a table also allows its next copy to delete the rows of removed servers.
-        let mut tables = self.handle_may_delete(now, name);
+        // The rows of removed servers are given up only where a problem has named that loss.
+        let mut tables = Vec::from_iter(self.tables_awaiting_permission());
+        tables.retain(|table| name == "*" || matches_table(name, table));
+        for table in &tables {
+            self.handle_may_delete(now, table);
+        }
         for (stream, table) in parts {
             tables.push(table.clone());
             self.handle_incident(now, IncidentItem::TableClosed { stream, table });

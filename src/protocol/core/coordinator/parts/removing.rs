@@ -2,16 +2,16 @@
 //! the rule.
 //!
 //! A PostgreSQL replica keeps the rows of a server that is removed from the configuration. They may
-//! exist nowhere else, so an automatic copy that would delete them waits for an operator's
+//! exist nowhere else, so a copy that would delete them needs an operator's
 //! permission. This module also words the problems and warnings that tell the operator so.
 
 use super::distributed;
 use super::distributed::Hide;
 use crate::coordinator::Coordinator;
 use crate::coordinator::log::{Item, RemovalItem};
-use crate::problem::{Kind, Problem, REBUILD, command};
+use crate::problem::{DELETE_REMOVED_ROWS, Kind, Problem, REBUILD, command};
 use crate::record::{HybridTime, SourceTabletId, matches_table};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl Coordinator {
     /// Stops waiting for a stream. It leaves at once, unless its prepared branches may still
@@ -50,19 +50,60 @@ impl Coordinator {
             .then_some(Item::Removal(RemovalItem::SourceColumn(wanted)))
     }
 
-    /// Allows copies of a table, or of all tables for `*`, to delete the rows of removed servers.
-    /// Returns the tables that have such rows.
-    pub fn handle_may_delete(&mut self, now: HybridTime, name: &str) -> Vec<String> {
-        let kept = self.state().parts.removals.kept_rows.iter().map(|(table, _)| table);
-        let mut tables: Vec<_> =
-            kept.filter(|table| name == "*" || matches_table(name, table)).cloned().collect();
-
-        // `kept_rows` is sorted by table, so duplicates are adjacent.
-        tables.dedup();
-        for table in &tables {
-            self.log.add(now, Item::Removal(RemovalItem::MayDelete { table: table.clone() }));
+    /// Gives up the rows of removed servers in a table, so that a copy may delete them.
+    pub fn handle_may_delete(&mut self, now: HybridTime, table: &str) {
+        if self.state().parts.removals.servers_with_rows(table).next().is_some() {
+            self.log.add(now, Item::Removal(RemovalItem::MayDelete { table: table.to_owned() }));
         }
-        tables
+    }
+
+    /// Returns the tables whose copies wait for permission to delete or duplicate rows of removed
+    /// servers.
+    pub(super) fn tables_awaiting_permission(&self) -> BTreeSet<String> {
+        let state = self.state();
+        let kept = state.parts.removals.kept_rows.iter();
+        let deleted = kept.filter(|(table, _)| self.waits_to_delete(table));
+        let duplicated = state.live_streams().filter_map(|it| state.may_duplicate_rows(it.stream));
+        deleted.chain(duplicated).map(|(table, _)| table.clone()).collect()
+    }
+
+    fn waits_to_delete(&self, table: &str) -> bool {
+        let state = self.state();
+        self.replacement_rules().would_delete_kept_rows(table)
+            && state.live_streams().any(|record| state.table_copy(record.stream, table).is_some())
+    }
+
+    /// Returns a table and a removed server whose rows a requested copy would delete. With neither
+    /// a stream nor a table, the request is a rebuild.
+    #[must_use]
+    pub fn rows_deleted_by_copy(
+        &self,
+        stream: Option<&str>,
+        table: Option<&str>,
+    ) -> Option<(String, String)> {
+        let state = self.state();
+        let is_rebuild = stream.is_none() && table.is_none();
+        if state.parts.removals.has_source_column && !is_rebuild {
+            return None;
+        }
+        let is_copied = |(kept, _): &&(String, String)| {
+            table.is_none_or(|name| matches_table(name, kept)) && state.is_provided(kept, stream)
+        };
+        state.parts.removals.kept_rows.iter().find(is_copied).cloned()
+    }
+
+    /// Returns the tables that have rows of removed servers, and that no other server has. No copy
+    /// would delete those rows. Returns `None` while a server joins or leaves, because its tables
+    /// or its last rows are not known then.
+    #[must_use]
+    pub fn abandoned_tables(&self) -> Option<BTreeSet<String>> {
+        let state = self.state();
+        let tables = state.parts.removals.kept_rows.iter().map(|(table, _)| table);
+        let abandoned: BTreeSet<String> =
+            tables.filter(|table| !state.is_provided(table, None)).cloned().collect();
+        let is_changing = !state.parts.removals.leaving.is_empty()
+            || state.live_streams().any(|record| record.joining.is_some());
+        (abandoned.is_empty() || !is_changing).then_some(abandoned)
     }
 
     /// Returns the removals that have not finished, and the copies that wait for permission to
@@ -76,11 +117,7 @@ impl Coordinator {
         }
 
         for (table, server) in &state.parts.removals.kept_rows {
-            if self.replacement_rules().would_delete_kept_rows(table)
-                && state
-                    .live_streams()
-                    .any(|record| state.table_copy(record.stream, table).is_some())
-            {
+            if self.waits_to_delete(table) {
                 problems.push(copy_would_delete(table, server));
             }
         }
@@ -129,7 +166,7 @@ impl Coordinator {
         }
         let mut warnings = Vec::new();
         for (server, tables) in tables {
-            warnings.push(self.kept_rows_warning(server, &tables));
+            warnings.push(Self::kept_rows_warning(server, &tables));
         }
         if self.source_column_change().is_some() {
             warnings.push(format!(
@@ -139,24 +176,15 @@ impl Coordinator {
         warnings
     }
 
-    fn kept_rows_warning(&self, server: &str, tables: &[&str]) -> String {
+    fn kept_rows_warning(server: &str, tables: &[&str]) -> String {
         let tables = match *tables {
             [table] => table.to_owned(),
             _ => format!("{} tables", tables.len()),
         };
-        if self.state().parts.removals.has_source_column {
-            format!(
-                "the rows of the removed source server {server} remain in {tables}, until you \
-                 delete them by their untorn_source or run `{REBUILD}`; `untorn skip --table '*'` \
-                 ends this warning"
-            )
-        } else {
-            format!(
-                "the rows of the removed source server {server} remain in {tables}; `untorn \
-                 recopy` deletes them, and automatic copies wait until `untorn skip --table '*'` \
-                 allows that"
-            )
-        }
+        format!(
+            "the rows of the removed source server {server} remain in {tables}; \
+             `{REBUILD} {DELETE_REMOVED_ROWS}` deletes them"
+        )
     }
 }
 
@@ -181,5 +209,7 @@ fn copy_may_duplicate(server: &str, removed: &str, table: &str) -> Problem {
          otherwise rebuild, which deletes the rows of all removed servers",
         command("skip --table", table)
     );
-    Problem::new(Kind::ServerRemoval, message).with_remedy(remedy).with_command(REBUILD.into())
+    Problem::new(Kind::ServerRemoval, message)
+        .with_remedy(remedy)
+        .with_command(format!("{REBUILD} {DELETE_REMOVED_ROWS}"))
 }

@@ -113,7 +113,7 @@ impl State {
                 for id in all {
                     self.commits.doom(id);
                 }
-                self.parts.removals.kept_rows.clear();
+                self.forget_rebuilt_rows();
                 self.commits.incidents.close_partials();
                 HoldChange::Rebuild
             }

@@ -91,6 +91,29 @@ impl State {
         }
     }
 
+    /// Whether a remaining server has a table, or the one of this name. While it rejoins, only its
+    /// earlier streams show that.
+    pub(crate) fn is_provided(&self, table: &str, server: Option<&str>) -> bool {
+        let selected = self.live_streams().filter(|it| server.is_none_or(|name| name == it.name));
+        for live in selected {
+            let mut streams = self.commits.streams.iter().filter(|record| {
+                record.stream == live.stream || (live.joining.is_some() && record.name == live.name)
+            });
+            if streams.any(|record| self.table_copy(record.stream, table).is_some()) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Forgets the rows of removed servers that a rebuild deletes. It leaves the tables alone that
+    /// no remaining server has.
+    pub(super) fn forget_rebuilt_rows(&mut self) {
+        let mut kept = std::mem::take(&mut self.parts.removals.kept_rows);
+        kept.retain(|(table, _)| !self.is_provided(table, None));
+        self.parts.removals.kept_rows = kept;
+    }
+
     /// Checks whether a joining stream may be a removed server under another name, whose copy would
     /// duplicate the rows that it left behind. Returns the table and the removed server. Only
     /// tables without a key count, because otherwise the replica would notice the duplicates.
