@@ -88,7 +88,7 @@ impl AdminArgs {
 
 #[derive(Args, Debug)]
 pub struct ConfirmArgs {
-    /// Do not ask for confirmation. Without a terminal, the command never asks
+    /// Do not ask for confirmation. The command asks only if standard input is a terminal
     #[arg(short, long)]
     yes: bool,
 }

@@ -1,6 +1,7 @@
 //! Talks to the user on standard input and standard error. Standard output is left to the results.
 
-use std::io::{self, IsTerminal};
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
 use untorn_setup::{SetupError, User};
 
 /// The user's terminal. The variant says how a command gets its confirmation.
@@ -22,7 +23,7 @@ impl User for Terminal {
     fn is_asked(&self) -> bool {
         match self {
             Self::NeverAsks => false,
-            Self::AsksIfInteractive => io::stdin().is_terminal() && io::stderr().is_terminal(),
+            Self::AsksIfInteractive => io::stdin().is_terminal(),
             Self::RequiresAnswer => true,
         }
     }
@@ -35,7 +36,13 @@ impl User for Terminal {
             return Err(SetupError::Unconfirmed);
         }
 
-        eprint!("{question} [y/N] ");
+        // The person must see the question even if standard error goes to a file or a pipe.
+        if io::stderr().is_terminal() {
+            eprint!("{question} [y/N] ");
+        } else {
+            let opened = File::options().write(true).open("/dev/tty");
+            write!(opened.map_err(|_| SetupError::Unconfirmed)?, "{question} [y/N] ")?;
+        }
         let mut answer = String::new();
         io::stdin().read_line(&mut answer)?;
         match answer.trim().to_lowercase().as_str() {

@@ -76,6 +76,10 @@ async fn another_installation_is_refused_and_a_terminal_is_asked() {
         let printed = on_terminal(own, arguments, "n\n");
         assert!(printed.contains(&replica) && printed.contains("nothing was changed"), "{printed}");
     }
+    for arguments in ["promote --accept-loss 2>&1 | cat", "skip x 2>&1 | cat"] {
+        let printed = on_terminal(own, arguments, "n\n");
+        assert!(printed.contains("[y/N]") && printed.contains("nothing was changed"), "{printed}");
+    }
     site.at_source("INSERT INTO t VALUES (1)").await;
     site.green("the refusals").await;
 
