@@ -314,11 +314,23 @@ async fn an_administrator_who_is_no_superuser_uninstalls_after_a_promotion() {
         )
         .await;
 
+    // A failover's lost changes may exist nowhere else.
+    replica
+        .execute(
+            "INSERT INTO untorn.missing VALUES ('x1', NULL, 'committed', NULL, 'a', '0/1',
+                 'public.t', 'INSERT', '{}', 'lost');
+             GRANT SELECT ON untorn.missing TO guest",
+        )
+        .await;
+
     let config = daemon.config();
     uninstall(&config, &[&url(&source, "guest"), "--yes"], 1, "this user may not drop");
     let mut without_source = command(&config, &["--to", "env:REPLICA", "--timeout", "5m", "--yes"]);
     without_source.env("REPLICA", url(&replica, "admin"));
     assert_ends(without_source, 0, "its slot untorn_source_1 retains WAL");
+    let lost = "SET ROLE guest; SELECT statement FROM untorn_missing.missing";
+    assert_eq!(replica.execute(lost).await, ["lost"]);
+    replica.execute("SET ROLE admin; DROP SCHEMA untorn_missing CASCADE").await;
     assert_eq!(replica.execute(TRACES).await, NONE);
     let used = "SET ROLE admin; ALTER TABLE t ADD b citext; INSERT INTO t DEFAULT VALUES; SELECT count(DISTINCT a) FROM t";
     assert_eq!(replica.execute(used).await, ["2"]);

@@ -40,6 +40,7 @@ pub(super) async fn plan(server: &Server) -> Result<Plan, Failure> {
     if has_schema {
         plan.add(steps("drop")?);
         plan.add(steps("schema")?);
+        keep_missing_changes(&server.sql, &mut plan).await?;
         plan.add(["DROP SCHEMA untorn CASCADE;".to_owned()]);
     }
     plan.add(steps("owner")?);
@@ -49,6 +50,19 @@ pub(super) async fn plan(server: &Server) -> Result<Plan, Failure> {
         role.plan(&mut plan)?;
     }
     Ok(plan)
+}
+
+/// Moves the changes that failovers have lost to a schema that stays. They may exist nowhere else.
+async fn keep_missing_changes(sql: &Sql, plan: &mut Plan) -> Result<(), Failure> {
+    for row in sql.query_cached(include_str!("keep_missing.sql"), &[]).await? {
+        let schema: &str = row.try_get("schema")?;
+        plan.add([row.try_get::<_, String>("sql")?]);
+        plan.notes.push(format!(
+            "the changes that a failover has lost stay in the schema {schema}; drop it once you \
+             have reviewed them"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns whether the schema `untorn` exists. Fails if it is another installation's, or cannot be
@@ -99,13 +113,7 @@ async fn may_need_promotion(sql: &Sql) -> Result<bool, Failure> {
 /// Notes what is lost with the schema `untorn`, and what stays behind.
 async fn note_consequences(server: &Server, plan: &mut Plan) -> Result<(), Failure> {
     let sql = &server.sql;
-    if has_table(sql, "promotion").await? {
-        plan.notes.push(
-            "the promotion's report and its list of missing transactions, untorn.missing, are \
-             dropped"
-                .to_owned(),
-        );
-    } else if may_need_promotion(sql).await? {
+    if !has_table(sql, "promotion").await? && may_need_promotion(sql).await? {
         plan.notes.push(
             "this replica is not promoted, so its sequences may be behind its rows. If \
              applications will write here, run `untorn promote` first"
