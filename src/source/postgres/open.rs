@@ -150,6 +150,7 @@ impl PostgresSource {
         let sessions = StreamSessions::new(self.target.clone(), identity.clone(), self.sql.clone());
         self.reports.on_opened(&identity.to_string(), has_notes);
         self.follow(identity);
+        self.incarnation.fetch_add(1, Ordering::Relaxed);
         *self.positions() = positions.clone();
 
         // The ID must differ from those of all earlier connections, including other processes'.

@@ -7,6 +7,7 @@ use super::source::PostgresSource;
 use super::tables::withheld;
 use super::wal::EMIT_MESSAGE;
 use async_trait::async_trait;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use untorn_api::ranges::RangeAccess;
 use untorn_api::source::tables::SourceTables;
@@ -21,6 +22,10 @@ use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
 impl Probe for PostgresSource {
     fn wal(&self) -> Option<&dyn Wal> {
         Some(self)
+    }
+
+    fn incarnation(&self) -> u64 {
+        self.incarnation.load(Ordering::Relaxed)
     }
 
     async fn ping(&self) -> Result<(), SourceError> {

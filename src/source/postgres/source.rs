@@ -84,6 +84,8 @@ pub struct PostgresSource {
     /// rejected: after a failover the old primary may still respond, and a transaction that is
     /// unknown to it may still be open.
     pub(super) followed: Arc<Mutex<Option<ServerIdentity>>>,
+    /// Counts the stream's connections, and the changes of the followed server.
+    pub(super) incarnation: AtomicU64,
     /// Tracks which server this process actually read, in order to recognize it after an upgrade.
     pub(super) server_tracker: ServerTracker,
     /// The positions of the latest connection. They are replaced whenever the stream is opened.
@@ -136,6 +138,7 @@ impl PostgresSource {
             last_response: LastResponse::default(),
             applier_response: LastResponse::default(),
             followed: Arc::default(),
+            incarnation: AtomicU64::new(0),
             server_tracker: ServerTracker::default(),
             positions: Mutex::default(),
             has_unfinished_slot: AtomicBool::new(false),
@@ -262,7 +265,11 @@ impl PostgresSource {
 
     /// Sets the server that is followed from now on.
     pub(super) fn follow(&self, identity: ServerIdentity) {
-        *self.followed.lock() = Some(identity);
+        let mut followed = self.followed.lock();
+        if followed.as_ref().is_some_and(|known| !known.is_same_server(&identity)) {
+            self.incarnation.fetch_add(1, Ordering::Relaxed);
+        }
+        *followed = Some(identity);
     }
 
     /// Fails with a transient error if the stream follows another server than this one.

@@ -2,6 +2,7 @@
 
 use crate::operations::green::until_true;
 use serde_json::Value;
+use std::process::Command;
 use untorn_pg_client::Target;
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT, postgres_replica, source_of, source_tablet};
 use untorn_support::postgres::Postgres;
@@ -154,6 +155,58 @@ async fn a_frozen_replica_is_left_for_its_promoted_standby() {
     let query = tokio::spawn(async move { session.text("SELECT 1").await });
     let failure = tokio::time::timeout(WAIT_TIMEOUT, query).await.unwrap().unwrap().unwrap_err();
     assert!(failure.message.contains("accepts writes"), "{failure:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repair_writes_no_commit_that_a_failover_loses() {
+    let (mut primary, replica) = tokio::join!(Postgres::start(), Postgres::start_replica());
+    primary
+        .execute(
+            "CREATE TABLE t (id int PRIMARY KEY, balance int, note text);
+             INSERT INTO t SELECT generate_series(1, 12000), 100, repeat('x', 1500);
+             CREATE PUBLICATION untorn FOR ALL TABLES; ANALYZE t",
+        )
+        .await;
+    let mut standby = primary.standby().await;
+    let source = source_tablet("shard-a", &url_of(&primary, &standby));
+    let mut daemon = Daemon::new(&format!(
+        "[source]\nkind = 'postgres'\n{source}[replica]\ncheck_rate = 0\n{}",
+        postgres_replica(&replica)
+    ));
+    daemon.start();
+    daemon.until_ready().await;
+    daemon.until_green();
+    replica
+        .execute("SET session_replication_role = replica; UPDATE t SET balance = 0 WHERE id = 1")
+        .await;
+
+    // The repair waits for this transfer. Neither the stream nor the standby gets its commit.
+    let writer = primary.connect().await;
+    let transfer = "BEGIN; UPDATE t SET balance = balance + (2 * id - 3) * 30 WHERE id <= 2";
+    writer.batch_execute(transfer).await.unwrap();
+    primary.execute("CHECKPOINT").await;
+    primary.execute("ALTER SYSTEM SET log_statement = 'all'").await;
+    primary.execute("SELECT pg_reload_conf()").await;
+    assert!(daemon.admin_command(&["recopy", "--table", "public.t"]).status.success());
+    let logged = |phrase: &str| primary.log().matches(phrase).count();
+    daemon.until("the repair waits", || (logged("pg_snapshot_xmin(s)") > 0).then_some(())).await;
+    let sender = "SELECT active_pid FROM pg_replication_slots WHERE slot_name = 'shard_a'";
+    let sender = primary.execute(sender).await.concat();
+    assert!(Command::new("kill").args(["-STOP", &sender]).status().unwrap().success());
+    until_received(&primary, &standby).await;
+    standby.stop();
+    let reads = logged("IN (VALUES");
+    writer.batch_execute("COMMIT").await.unwrap();
+    daemon.until("the repair reads", || (logged("IN (VALUES") > reads).then_some(())).await;
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+
+    primary.kill();
+    standby.take_over_slot(&primary, "shard_a");
+    promote(&mut standby).await;
+    standby.execute("SELECT pg_logical_emit_message(true, 'x', repeat('x', 500000))").await;
+    let is_repaired = || daemon.log().contains("finished repairing a table").then_some(());
+    daemon.until("the repair ends", is_repaired).await;
+    assert_eq!(replica.execute("SELECT balance FROM t WHERE id <= 2").await, ["100", "100"]);
 }
 
 /// With a slow disk, the copier reads the publication before the puller has opened the stream.

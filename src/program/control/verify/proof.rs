@@ -89,6 +89,7 @@ impl ComparedTable {
         let mut at_sources = HashMap::new();
         let mut at_replica = HashMap::new();
         let mut at = self.servers.safe()?;
+        let incarnations = self.incarnations();
         for step in steps {
             match step {
                 Step::AwaitOpenTransactions => self.await_open_transactions().await?,
@@ -100,6 +101,12 @@ impl ComparedTable {
                         .extend(rows.into_iter().filter_map(|it| Some((it.key, it.row?.cells))));
                 }
             }
+        }
+
+        // A query can see a commit that a failover loses before the stream has sent it. The new
+        // primary then passes the awaited position without that commit.
+        if self.incarnations() != incarnations {
+            return Err(VerifyError::NotReady("a stream has reconnected meanwhile".to_owned()));
         }
 
         // A server finds a key under any spelling, and returns its own.
@@ -125,6 +132,10 @@ impl ComparedTable {
             unequal.push(Unequal { key, finding, at_source, at_replica, discrepancies });
         }
         Ok(unequal)
+    }
+
+    fn incarnations(&self) -> Vec<u64> {
+        self.servers.sources.iter().map(|source| source.incarnation()).collect()
     }
 
     pub(super) async fn await_open_transactions(&self) -> Result<(), VerifyError> {

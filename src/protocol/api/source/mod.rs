@@ -217,6 +217,12 @@ pub trait Probe: Send + Sync {
         None
     }
 
+    /// Returns a number that changes whenever the server may have lost commits that queries have
+    /// seen, as in a crash or a failover. The stream's positions then no longer vouch for them.
+    fn incarnation(&self) -> u64 {
+        0
+    }
+
     /// Checks that the server responds to this process.
     async fn ping(&self) -> Result<(), SourceError> {
         self.flushed().await.map(drop)
