@@ -33,8 +33,8 @@ const FILE: &str = "
 const NAME: &str = "SELECT nspname::text, relname::text FROM pg_catalog.pg_class c
     JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace WHERE c.oid = $1";
 
-const COLUMNS: &str = "SELECT attnum, attname::text, atttypid FROM pg_catalog.pg_attribute
-    WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped";
+const COLUMNS: &str = "SELECT attnum, attname::text, atttypid, atttypmod
+    FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attnum > 0 AND NOT attisdropped";
 
 /// In the binary format, a `ctid` is its length, a block number and an offset.
 const BINARY_LOCATION_BYTES: usize = 10;
@@ -50,6 +50,8 @@ pub(super) struct Bookmark {
     last: Vec<u8>,
     /// The attribute numbers of the columns that were dropped since the snapshot.
     pub(super) dropped: Vec<i16>,
+    /// Whether the reader takes new snapshots, as the steps of a copy do.
+    reads_newer_rows: bool,
 }
 
 fn lock_sql(table: &PublishedRelation) -> String {
@@ -85,11 +87,11 @@ impl Bookmark {
             return Ok(None);
         };
         sql.text(IN_PHYSICAL_ORDER).await?;
-        Ok(Some(Self::in_file(found.get("file"))))
+        Ok(Some(Self { reads_newer_rows: false, ..Self::for_steps(found.get("file")) }))
     }
 
-    pub(super) fn in_file(file: Option<String>) -> Self {
-        Self { file, last: Vec::new(), dropped: Vec::new() }
+    pub(super) fn for_steps(file: Option<String>) -> Self {
+        Self { file, last: Vec::new(), dropped: Vec::new(), reads_newer_rows: true }
     }
 
     /// Appends a row to a page without its last field, the `ctid`, which is remembered instead.
@@ -195,6 +197,14 @@ impl Bookmark {
             let type_id = found.get("atttypid");
             if type_id != column.type_id && !(is_string(type_id) && is_string(column.type_id)) {
                 return Err("a column has another type");
+            }
+            // A later step's key could be rounded or cut. It would then not be the one that the
+            // stream replaces. Other values of newer rows never count.
+            if self.reads_newer_rows
+                && column.key
+                && found.get::<_, i32>("atttypmod") != column.modifier
+            {
+                return Err("its key has another precision or length");
             }
             column.name = found.get("attname");
         }

@@ -70,7 +70,7 @@ fn condition(table: &PublishedRelation, step: &Step) -> String {
 
 impl<'a> PostgresStepReader<'a> {
     pub(super) fn new(stepped: &'a PostgresSteppedTable) -> Self {
-        let bookmark = Bookmark::in_file(stepped.origin.file.clone());
+        let bookmark = Bookmark::for_steps(stepped.origin.file.clone());
         let table = stepped.table.clone();
         Self { stepped, table, bookmark, sql: None, running: None, began_at: Instant::now() }
     }

@@ -57,6 +57,9 @@ pub(super) struct Origin {
     pub(super) file: Option<String>,
     /// Each column's attribute number and type, and whether it belongs to the key.
     columns: Vec<(i16, u32, bool)>,
+    /// The type modifiers of the key's columns. A copy that 0.5.0 has begun lacks them.
+    #[serde(default)]
+    key_modifiers: Option<Vec<i32>>,
     filter: Option<String>,
     pub(super) only_keys: bool,
     pub(super) is_binary: bool,
@@ -157,6 +160,11 @@ fn columns_of(table: &PublishedRelation) -> Vec<(i16, u32, bool)> {
     columns.map(|column| (column.number, column.type_id, column.key)).collect()
 }
 
+fn key_modifiers(table: &PublishedRelation) -> Vec<i32> {
+    let key = table.relation.columns.iter().filter(|column| column.key);
+    key.map(|column| column.modifier).collect()
+}
+
 impl PostgresSnapshot {
     /// See [`untorn_api::source::SourceSnapshot::plan_steps`].
     pub(super) async fn plan(
@@ -227,6 +235,7 @@ impl PostgresSnapshot {
             relation: table.relation.id,
             file: row.get("file"),
             columns: columns_of(table),
+            key_modifiers: Some(key_modifiers(table)),
             filter: table.filter.clone(),
             only_keys: self.has_only_keys(table),
             is_binary: format_of(table).is_binary,
@@ -252,6 +261,7 @@ impl PostgresSnapshot {
         table.relation.columns.retain(|column| column.key || is_copied(column.number));
         let is_same = table.relation.id == origin.relation
             && columns_of(&table) == origin.columns
+            && origin.key_modifiers.as_ref().is_none_or(|first| *first == key_modifiers(&table))
             && table.filter == origin.filter
             && self.has_only_keys(&table) == origin.only_keys
             && are_writes_sent(&table);

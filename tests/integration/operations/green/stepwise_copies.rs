@@ -196,3 +196,30 @@ async fn the_end_of_a_copy_can_be_repeated() {
     assert_eq!(site.daemon.copied_rows(), 0, "{}", site.daemon.log());
     assert_eq!(count_in_log(&site, "written twice"), 0, "{}", site.daemon.log());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_with_more_digits_leaves_no_rounded_rows() {
+    let mut site =
+        Site::uncached(Setup { source_keys: "copy_rate = '3MiB'", ..Setup::default() }).await;
+    site.at_source(
+        "CREATE TABLE readings (at timestamp(0) PRIMARY KEY, note text)
+             WITH (autovacuum_enabled = off);
+         INSERT INTO readings SELECT timestamp '2020-01-01' + n * interval '1s', repeat('x', 900)
+         FROM generate_series(1, 22000) n;
+         DELETE FROM readings WHERE at BETWEEN '2020-01-01 06:00' AND '2020-01-01 06:05'",
+    )
+    .await;
+    site.at_source("VACUUM (INDEX_CLEANUP ON, ANALYZE) readings").await;
+    site.start();
+    until_copied(&site, 1).await;
+
+    // The new rows fill the free space, which the copy has yet to read.
+    site.at_source(
+        "ALTER TABLE readings ALTER at TYPE timestamp(6);
+         INSERT INTO readings
+         SELECT timestamp '2021-01-01 00:00:00.25' + n * interval '1s', repeat('y', 900)
+         FROM generate_series(1, 100) n",
+    )
+    .await;
+    site.green("the widened key").await;
+}
