@@ -44,14 +44,30 @@ BEGIN
     END IF;
 END $$;
 
+-- Returns the operators of a saved object, with the schemas that they have now.
+CREATE FUNCTION untorn_notes_own.former_operators(saved jsonb) RETURNS TABLE (schema text, name text)
+    LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
+    SELECT DISTINCT coalesce(oprnamespace::regnamespace::text, used.schema), used.name
+    FROM jsonb_to_recordset(nullif(saved -> 'operators', 'null')) AS used (id oid, schema text, name text)
+    LEFT JOIN pg_operator ON oid = id
+$$;
+
 -- Runs a statement that contains a saved definition. No user's code runs as this function's caller.
 CREATE FUNCTION untorn_notes_own.define(saved jsonb, statement text) RETURNS void
     LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET check_function_bodies = off
     SET standard_conforming_strings = on SET default_tablespace = '' AS $$
 DECLARE
     owner constant regrole := saved ->> 'owner';
+    may_run_code constant boolean := untorn_notes_own.may_run_code(statement);
+    schemas constant text := (SELECT string_agg(DISTINCT schema, ', ') FROM untorn_notes_own.former_operators(saved));
 BEGIN
-    IF (saved -> 'computes')::boolean OR untorn_notes_own.may_run_code(statement) THEN
+    -- USING, IS DISTINCT FROM, NULLIF and CASE have no place for an operator's schema.
+    IF schemas IS NOT NULL THEN
+        statement := format('SET LOCAL search_path = pg_catalog, %s, pg_temp; %s; SET LOCAL search_path = pg_catalog, pg_temp',
+            schemas, statement);
+    END IF;
+
+    IF (saved -> 'computes')::boolean OR may_run_code THEN
         PERFORM untorn_notes_own.run_as(owner, statement);
         RETURN;
     END IF;
@@ -93,6 +109,32 @@ BEGIN
     ) AS reasons (reason);
     IF FOUND THEN
         RAISE datatype_mismatch USING MESSAGE = cause;
+    END IF;
+END $$;
+
+-- Fails if an object that has been created again lacks one of its operators, and so compares otherwise.
+CREATE FUNCTION untorn_notes_own.check_operators(saved jsonb) RETURNS void
+    LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    lost text;
+BEGIN
+    -- A column's new type has operators of its own.
+    IF NOT EXISTS (SELECT FROM untorn_notes_own.former_operators(saved)) OR EXISTS (
+        SELECT FROM jsonb_to_recordset(saved -> 'uses') AS u (relation oid, number int, type oid)
+        LEFT JOIN pg_attribute ON (attrelid, attnum) = (relation, number)
+        WHERE type >= 16384 AND atttypid IS DISTINCT FROM type)
+    THEN
+        RETURN;
+    END IF;
+    SELECT format('%s.%s', schema, name) INTO lost FROM (
+        SELECT * FROM untorn_notes_own.former_operators(saved)
+        EXCEPT SELECT used.*
+        FROM jsonb_to_record(saved -> 'address') AS a (type text, object_names text[], object_args text[]),
+            pg_get_object_address(type, object_names, object_args),
+            jsonb_to_recordset(untorn_notes_own.operators(classid, objid, objsubid)) AS used (schema text, name text)
+    ) AS operators;
+    IF FOUND THEN
+        RAISE datatype_mismatch USING MESSAGE = format('it would no longer use the operator %s', lost);
     END IF;
 END $$;
 

@@ -1,3 +1,17 @@
+-- Returns the operators that an object uses, except the built-in ones.
+CREATE FUNCTION untorn_notes_own.operators(catalog oid, object oid, part int) RETURNS jsonb
+    LANGUAGE sql SET search_path = pg_catalog, pg_temp AS $$
+    SELECT coalesce(jsonb_agg(DISTINCT jsonb_build_object('id', o.oid, 'schema', oprnamespace::regnamespace, 'name', oprname)), '[]')
+    FROM (
+        SELECT catalog, object WHERE part = 0
+        UNION ALL SELECT tableoid, oid FROM pg_rewrite WHERE catalog = 'pg_class'::regclass AND ev_class = object AND ev_type = '1'
+        UNION ALL SELECT tableoid, oid FROM pg_attrdef WHERE catalog = 'pg_class'::regclass AND (adrelid, adnum) = (object, part)
+        UNION ALL SELECT 'pg_class'::regclass, conindid FROM pg_constraint WHERE (tableoid, oid) = (catalog, object) AND contype = 'x'
+    ) AS users (classid, objid)
+    JOIN pg_depend USING (classid, objid)
+    JOIN pg_operator o ON (o.tableoid, o.oid) = (refclassid, refobjid)
+$$;
+
 -- Returns what is needed to drop an object and to create it again, or NULL if it is gone.
 --
 -- The statement that creates it is `head` followed by `body`. `details` follow it.
@@ -173,6 +187,7 @@ BEGIN
     RETURN extra || jsonb_build_object('class', class, 'name', name, 'schema', identified.schema,
         'description', pg_describe_object(catalog, object, part), 'has_owner', owner IS NOT NULL,
         'owner', coalesce(owner, (SELECT relowner::regrole FROM pg_class WHERE oid = relation)),
+        'operators', untorn_notes_own.operators(catalog, object, part),
         'head', head, 'body', body, 'removal', removal, 'details', details,
         'address', to_jsonb(pg_identify_object_as_address(catalog, object, part)),
         'is_temporary', c.relpersistence IS NOT DISTINCT FROM 't');

@@ -117,7 +117,7 @@ BEGIN
     pending := ARRAY(
         SELECT described || jsonb_build_object('state', 'dropped', 'cause', cause) || CASE WHEN p.number IS NULL THEN '{}'
             ELSE jsonb_build_object('replaces', p.number, 'body', p.saved -> 'body', 'had_rows', p.saved -> 'had_rows',
-                'uses', p.saved -> 'uses', 'cause', p.saved -> 'cause') END
+                'uses', p.saved -> 'uses', 'operators', p.saved -> 'operators', 'cause', p.saved -> 'cause') END
         FROM unnest(catalogs, objects, parts) AS o (catalog, object, part)
         CROSS JOIN untorn_notes_own.describe(o.catalog, o.object, o.part) AS described
         LEFT JOIN untorn_notes_own.placeholders() p ON (p.catalog, p.object) = (o.catalog, o.object)
@@ -186,6 +186,7 @@ BEGIN
             BEGIN
                 PERFORM untorn_notes_own.check_meaning(next.saved);
                 PERFORM untorn_notes_own.create_object(next.saved, next.saved ->> 'body');
+                PERFORM untorn_notes_own.check_operators(next.saved);
                 IF (next.saved -> 'had_rows') = 'true' THEN
                     PERFORM untorn_notes_own.save(next.number, next.saved
                         || jsonb_build_object('state', 'empty', 'relation', (next.saved ->> 'name')::regclass::oid));

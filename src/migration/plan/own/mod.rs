@@ -25,10 +25,11 @@ use untorn_pg_client::{Failure, Sql, quote};
 const SAVED: &str = include_str!("saved.sql");
 
 /// A condition on the row of untorn's role in `pg_roles`: whether an administrator has run
-/// [`install_sql`], or must not run it now, because that would drop saved objects.
+/// this version's [`install_sql`], or must not run it now, because that would drop saved objects.
 pub const IS_INSTALLED: &str = "EXISTS (
     SELECT FROM pg_catalog.pg_proc JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
-    WHERE nspname = 'untorn_notes_own' AND (proname ^@ 'saved_' OR nspowner <> pg_roles.oid
+    WHERE nspname = 'untorn_notes_own' AND (proname ^@ 'saved_'
+        OR proname = 'check_operators' AND nspowner <> pg_roles.oid
         AND pg_catalog.has_schema_privilege(pg_roles.oid, n.oid, 'USAGE')))";
 
 /// Returns what an administrator runs for untorn's role, whose name must need no quotes.
@@ -46,10 +47,14 @@ pub fn install_sql(role: &str) -> String {
     sql
 }
 
-/// Installs the functions for the session's own role, unless they exist.
+/// Installs the functions for the session's own role, unless they exist. Replaces those that an
+/// earlier version has installed in this way, unless that would drop saved objects.
 pub(crate) async fn install_if_missing(sql: &mut Sql) -> Result<(), Failure> {
-    let lacking_role =
-        "SELECT current_user WHERE pg_catalog.to_regnamespace('untorn_notes_own') IS NULL";
+    let lacking_role = "SELECT current_user WHERE NOT EXISTS (
+        SELECT FROM pg_catalog.pg_namespace n
+        WHERE nspname = 'untorn_notes_own' AND (pg_catalog.pg_get_userbyid(nspowner) <> current_user
+            OR EXISTS (SELECT FROM pg_catalog.pg_proc WHERE pronamespace = n.oid
+                AND (proname = 'check_operators' OR proname ^@ 'saved_'))))";
     if let Some(role) = sql.text(lacking_role).await? {
         // After a failure, the steps that need the functions fail too, and are reported.
         crate::attempt(sql, &install_sql(&quote(&role))).await?.ok();

@@ -214,3 +214,34 @@ async fn no_own_column_or_trigger_hides_the_sources_values() {
     let state = "SELECT tgenabled FROM pg_trigger WHERE tgname = 'keep'";
     assert_eq!(site.replica.execute(state).await, ["R"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_view_keeps_the_operators_whose_schemas_cannot_be_printed() {
+    let tables = "CREATE EXTENSION citext;
+        CREATE TABLE users (id int PRIMARY KEY, email citext);
+        CREATE TABLE opt_outs (email citext, number int PRIMARY KEY);
+        INSERT INTO users VALUES (1, 'Ann'), (2, 'bob'); INSERT INTO opt_outs VALUES ('ann', 1)";
+    let site = Site::start(1, tables).await;
+    let own =
+        "CREATE ROLE eve; CREATE SCHEMA marts AUTHORIZATION eve; GRANT SELECT ON users TO eve;
+        CREATE VIEW joined AS
+            SELECT id FROM users LEFT JOIN opt_outs USING (email) WHERE number IS NULL;
+        GRANT SELECT ON joined TO eve;
+        CREATE INDEX others ON users (id) WHERE nullif(email, 'ANN') IS NOT NULL AND id > 0;
+        CREATE POLICY not_ann ON users USING (id > 0 AND email IS DISTINCT FROM 'ANN');
+        SET ROLE eve;
+        CREATE VIEW marts.chosen AS
+            SELECT id FROM users WHERE CASE email WHEN 'ANN' THEN false ELSE true END";
+    site.replica.execute(own).await;
+    let users = "SELECT count(*) FROM pg_depend JOIN pg_operator o ON o.oid = refobjid
+        WHERE refclassid = o.tableoid AND oprname = '=' AND oprleft = 'citext'::regtype";
+    let before = site.replica.execute(users).await;
+
+    site.sources[0].execute("ALTER TABLE users ALTER id TYPE bigint").await;
+    site.daemon.until_green();
+    for view in ["joined", "marts.chosen"] {
+        let query = format!("SELECT id, pg_typeof(id) FROM {view}");
+        assert_eq!(site.replica.execute(&query).await, ["2|bigint"]);
+    }
+    assert_eq!(site.replica.execute(users).await, before);
+}
