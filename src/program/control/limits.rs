@@ -212,3 +212,7 @@ pub const MOUNTED_FILES_INTERVAL: Duration = Duration::from_secs(1);
 
 /// During an outage of the transaction log, a source is named if it would lose its slot this soon.
 pub const SLOT_LOSS_REPORTED_WITHIN: Duration = Duration::from_secs(24 * 3_600);
+
+/// The longest text that a verification makes of a `jsonb` value, in which a short exponent can
+/// expand to many digits. A longer one is compared as it was sent.
+pub const VERIFY_JSONB_BYTES_MAX: usize = 64 << 20;

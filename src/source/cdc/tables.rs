@@ -13,7 +13,7 @@ use untorn_api::proto::cdc as pb;
 use untorn_api::proto::convert::Malformed;
 use untorn_api::source::LoggedCatalog;
 use untorn_core::coordinator::RelationInfo;
-use untorn_core::record::{Column, Key, Row, TableId, TableSchema};
+use untorn_core::record::{Column, Key, Row, TableId, TableSchema, split_table_name};
 
 /// The tables whose Schema records have arrived.
 pub(super) struct AnnouncedTables {
@@ -44,6 +44,11 @@ fn violation(message: String) -> RecordError {
     RecordError::Violation("rows", message)
 }
 
+fn is_in_own_schema(table: &str) -> bool {
+    split_table_name(table)
+        .is_some_and(|(schema, _)| schema == "untorn" || schema.starts_with("untorn_notes_"))
+}
+
 impl AnnouncedTables {
     pub(super) fn new(catalog: Arc<dyn LoggedCatalog>, key_format: KeyFormat) -> Self {
         Self { catalog, key_format, known: FxHashMap::default() }
@@ -57,6 +62,13 @@ impl AnnouncedTables {
         let pb::Schema { table: name, version, columns } = schema;
         if name.is_empty() {
             return Err(Malformed::new("schema.table", "is empty").into());
+        }
+
+        if self.key_format == KeyFormat::Columns && is_in_own_schema(&name) {
+            return Err(violation(format!(
+                "table {name:?} is in a schema that untorn uses at a PostgreSQL replica, so the \
+                 service must rename it"
+            )));
         }
 
         // A version may be announced again, but its columns must be the same.

@@ -11,13 +11,16 @@ use super::events::{Events, ProgressReporter};
 use super::result::{Difference, Event, TableResult};
 use super::settle::DifferenceKind;
 use super::window::ComparedServers;
-use crate::limits::{VERIFY_DIFFERENCES_MAX, VERIFY_RANGES_MAX, VERIFY_SLICE_ROWS};
+use crate::limits::{
+    VERIFY_DIFFERENCES_MAX, VERIFY_JSONB_BYTES_MAX, VERIFY_RANGES_MAX, VERIFY_SLICE_ROWS,
+};
 use async_trait::async_trait;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_api::source::{LoggedCatalog, Source, SourceError};
 use untorn_applier::TableScan;
 use untorn_core::coordinator::{CommitOrder, Coordinator, RelationInfo};
+use untorn_core::pg_text::json;
 use untorn_core::record::{Cell, Column, HybridTime, Key, Row, TableId, TableSchema};
 
 /// A catalog that uses the service's own schema version numbers. A verification cannot have new
@@ -34,6 +37,25 @@ impl LoggedCatalog for ServiceVersions {
     ) -> Result<TableSchema, SourceError> {
         let version = info.map_or(0, |info| info.relation);
         Ok(TableSchema { table: TableId(0), name: name.to_owned(), version, columns })
+    }
+}
+
+/// The compared columns of one schema version.
+struct Layout {
+    columns: Columns,
+    /// The indexes of the `jsonb` columns.
+    jsonb: Vec<usize>,
+}
+
+/// Spells these cells as PostgreSQL does. A service may use any order of keys and any white space.
+fn normalize_jsonb(cells: &mut [Cell], indexes: &[usize]) {
+    for &index in indexes {
+        if let Some(Cell::Text(bytes)) = cells.get_mut(index)
+            && let Ok(text) = str::from_utf8(bytes)
+            && let Ok(normalized) = json::canonical(text, false, VERIFY_JSONB_BYTES_MAX)
+        {
+            *bytes = normalized.into();
+        }
     }
 }
 
@@ -210,8 +232,9 @@ impl ServiceTable {
         mut visit: impl FnMut(ReadRow<'_>) + Send,
     ) -> Result<HybridTime, VerifyError> {
         let mut visit =
-            |tablet: Option<&str>, layouts: &BTreeMap<u32, Columns>, key: Key, row: Row| {
-                if let Some(columns) = layouts.get(&row.schema_version) {
+            |tablet: Option<&str>, layouts: &BTreeMap<u32, Layout>, key: Key, mut row: Row| {
+                if let Some(Layout { columns, jsonb }) = layouts.get(&row.schema_version) {
+                    normalize_jsonb(&mut row.cells, jsonb);
                     let digest = self.secret.digest(&key, columns, &row.cells);
                     visit(ReadRow { tablet, key, digest, columns, cells: &row.cells });
                 }
@@ -272,13 +295,13 @@ impl ServiceTable {
 
     /// Returns the compared columns by schema version. Older rows may still have values in dropped
     /// columns.
-    fn layouts<'a>(
-        &self,
-        schemas: impl Iterator<Item = &'a TableSchema>,
-    ) -> BTreeMap<u32, Columns> {
+    fn layouts<'a>(&self, schemas: impl Iterator<Item = &'a TableSchema>) -> BTreeMap<u32, Layout> {
         let layout = |schema: &TableSchema| {
             let current = self.replica.as_ref().unwrap_or(schema);
-            (schema.version, self.secret.columns(&schema.columns).restricted_to(&current.columns))
+            let columns = self.secret.columns(&schema.columns).restricted_to(&current.columns);
+            let types = schema.columns.iter().map(|column| &column.type_name).enumerate();
+            let jsonb = types.filter(|(_, name)| *name == "jsonb").map(|(at, _)| at).collect();
+            (schema.version, Layout { columns, jsonb })
         };
         schemas.map(layout).collect()
     }

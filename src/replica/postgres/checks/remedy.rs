@@ -129,6 +129,11 @@ async fn advise_by_state(
                           `untorn check --connect` prints the required ALTER TYPE";
             problem.with_remedy(remedy)
         }
+        SqlState::UNTRANSLATABLE_CHARACTER if origin.routine.starts_with("json") => problem
+            .with_remedy(
+                "jsonb cannot store \\u0000, or an escaped character that the database's encoding \
+                 lacks; correct the value at the source",
+            ),
         SqlState::UNTRANSLATABLE_CHARACTER => problem.with_remedy(
             "the encoding of this database cannot represent a character; use a database with \
              ENCODING 'UTF8'",

@@ -299,3 +299,35 @@ async fn many_rows_that_are_taken_for_new_may_exist() {
         assert_eq!(site.replica.execute("SELECT sum(n) FROM readings").await, [sum.to_string()]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jsonb_is_compared_by_its_value_and_a_zero_byte_is_named() {
+    let mut site = Site::start("", "a", "").await;
+    site.world.store("define public.documents 1 id:int4:key body:jsonb");
+    site.world.store(r#"commit a/1/1,{"a":1e1}"#);
+    site.replica.until_rows("SELECT 1 FROM pg_tables WHERE tablename = 'documents'").await;
+    site.replica.until_rows("TABLE documents").await;
+    let verified = site.world.daemon.admin_command(&["verify"]);
+    assert!(verified.status.success(), "{}", output_text(&verified));
+
+    site.world.store(r#"commit a/2/2,"\u0000""#);
+    site.until_stopped("jsonb cannot store").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_shares_its_name_with_no_other() {
+    let mut site = Site::start("", "a", "").await;
+    let start = "x".repeat(63);
+    site.world.store(&format!("define public.{start}1 1 id:int4:key n:int4"));
+    site.world.store("commit a/1/1,1");
+    site.until_table(&start, "(1,1)").await;
+    site.world.store(&format!("define public.{start}2 1 id:int4:key n:int4"));
+    site.world.store("commit a/1/1,2");
+    let daemon = &site.world.daemon;
+    let phrase = "would be the same at the replica";
+    daemon.until_status(phrase, |status| status.to_string().contains(phrase)).await;
+    site.until_table(&start, "(1,1)").await;
+
+    site.world.store("define untorn.progress 1 id:int4:key");
+    site.until_stopped("a schema that untorn uses").await;
+}

@@ -11,14 +11,37 @@ use crate::sessions::all_servers::Sessions;
 use crate::state::table_parts::visible_tables;
 use crate::tables::find::Lineage;
 use crate::tables::info::{StreamKey, TableInfo, newest};
+use crate::tables::names::{may_be_ambiguous, same_columns, same_table};
 use crate::tables::policy::{CURRENT_VERSION, Emptying, LookupPolicy};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Column, SourceTabletId, TableId, TableSchema};
 use untorn_store::staging::CopyId;
 
 impl ReplicaTables {
+    /// Fails if two of a CDC service's tables or columns would be one at the replica.
+    async fn check_names(&self, schema: &TableSchema) -> Result<(), TabletError> {
+        let name = &schema.name;
+        let mut clash = same_columns(&schema.columns)
+            .map(|(one, other)| format!("the columns {one} and {other} of table {name}"));
+        if clash.is_none() && may_be_ambiguous(name) {
+            let known = self.staging.known_schemas().await?;
+            let other = same_table(name, known.iter().map(|other| other.name.as_str()));
+            clash = other.map(|other| format!("the tables {name} and {other}"));
+        }
+        let Some(clash) = clash else { return Ok(()) };
+        let message = format!(
+            "{clash} would be the same at the replica, which keeps 63 bytes of a name, and assumes \
+             the schema public"
+        );
+        let problem = Problem::new(Kind::TableDefinition, message)
+            .with_table(name)
+            .with_remedy("make the service send other names, and reinitialize");
+        Err(TabletError::Refused(problem))
+    }
+
     /// Looks up tables on the servers and caches them. Each comes with a schema version, which may
     /// be [`CURRENT_VERSION`].
     pub(crate) async fn look_up(
@@ -59,6 +82,8 @@ impl ReplicaTables {
                 );
                 return Err(TabletError::Poisoned(message).into());
             };
+
+            self.check_names(schema).await?;
 
             // Collect what is needed to create the table, and to decide which servers store it.
             let partition = self.partitions.lock().get(&schema.name).cloned();
