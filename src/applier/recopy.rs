@@ -124,6 +124,12 @@ impl Inspector {
         stream: Option<&str>,
         table: Option<&str>,
     ) -> Result<RecopyResult, LeaderError> {
+        // Only a PostgreSQL replica is repaired by a rebuild.
+        let lost = self.apply_failures().into_iter().find(|it| it.cause.kind == Kind::ReplicaLost);
+        if let Some(lost) = lost.filter(|_| !self.is_read_directly()) {
+            return Ok(Err(format!("a copy cannot repair this: {}", lost.cause)));
+        }
+
         // A new copy of a CDC service abandons its current streams, so check first that the service
         // can make copies. The first success or lasting error counts for all its tablets. Transient
         // errors refuse the request only if every tablet has one.

@@ -8,6 +8,7 @@
 
 use crate::tablets::ApplyQueue;
 use std::sync::Arc;
+use untorn_core::problem::{Kind, Problem};
 
 /// A puller's view of the replica tablets' queues. Empty if another process leads.
 pub(crate) struct ApplyBacklog(Vec<Arc<ApplyQueue>>);
@@ -27,6 +28,12 @@ impl ApplyBacklog {
         if let Some(queue) = self.long_queue() {
             queue.shortened().await;
         }
+    }
+
+    /// Returns the problem of a tablet that has lost its data.
+    pub(crate) fn lost_tablet(&self) -> Option<Problem> {
+        let mut causes = self.0.iter().filter_map(|queue| Some(queue.failure()?.cause));
+        causes.find(|cause| cause.kind == Kind::ReplicaLost)
     }
 
     fn long_queue(&self) -> Option<&ApplyQueue> {

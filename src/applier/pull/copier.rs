@@ -6,6 +6,7 @@
 //! replies with the tables to copy. The leader also assigns each copy a *base*: the hybrid time at
 //! which its rows are stored.
 
+use super::backlog::ApplyBacklog;
 use super::context::StreamContext;
 use super::puller::{Puller, drain_requested, puller_id};
 use super::snapshot_copy::{Resumed, SnapshotCopy};
@@ -42,6 +43,7 @@ pub(crate) struct Copier {
     pub(super) context: Arc<StreamContext>,
     pub(super) leader: Arc<dyn TransactionLeader>,
     pub(super) tablets: Tablets,
+    pub(super) backlog: Arc<ApplyBacklog>,
     pub(super) options: CopyOptions,
     draining: watch::Receiver<bool>,
     pub(super) clock: Clock,
@@ -63,9 +65,20 @@ enum NextRound {
 
 impl Copier {
     pub(crate) fn for_puller(puller: &Puller, options: CopyOptions) -> Self {
-        let Puller { context, leader, tablets, draining, clock, may_poll, .. } = puller.clone();
+        let Puller { context, leader, tablets, backlog, draining, clock, may_poll, .. } =
+            puller.clone();
         let needs_one_snapshot = Mutex::default();
-        Self { context, leader, tablets, options, draining, clock, may_poll, needs_one_snapshot }
+        Self {
+            context,
+            leader,
+            tablets,
+            backlog,
+            options,
+            draining,
+            clock,
+            may_poll,
+            needs_one_snapshot,
+        }
     }
 
     /// Runs the requested copies until a drain is requested or the applier must exit.

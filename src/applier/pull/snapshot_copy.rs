@@ -484,6 +484,12 @@ impl<'a> SnapshotCopy<'a> {
     }
 
     async fn send(&self, tablet: &Tablet, batch: CopyBatch) -> Result<(), SessionError> {
+        // The rows would vanish when the tablet's directory is restored, and the copy would count.
+        if tablet.leader.keeps_versions()
+            && let Some(problem) = self.copier.backlog.lost_tablet()
+        {
+            return Err(SessionError::Retry(problem));
+        }
         tablet.leader.copy_rows(batch).await.map_err(|error| self.tablet_error(tablet, &error))
     }
 
