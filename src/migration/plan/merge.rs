@@ -1,7 +1,8 @@
 //! Merges the sources' schemas into one that accepts the rows of all of them.
 //!
 //! - An object is added as soon as one server has it, and dropped once no server has it.
-//! - A constraint or default exists only while every server with its table has it.
+//! - A constraint or default exists only while every server with its table has it. A constraint is
+//!   `NOT VALID` while it is so on any of them.
 //! - The same holds for an owner, a privilege or a permissive policy, because it applies to the
 //!   rows of all servers.
 //! - A column has the widest of its types, or `text` if none can store the others' values.
@@ -120,7 +121,9 @@ fn choose(
     }
 
     if must_agree && !objects().all(|object| object.is_like(first)) {
-        return None;
+        // A constraint that only some servers have validated still holds for all new rows.
+        let weak = first.not_valid();
+        return objects().all(|object| object.not_valid().is_like(&weak)).then_some(weak);
     }
     if id.kind == Kind::Privileges {
         return grants::common(&Vec::from_iter(objects())).filter(|common| {

@@ -576,3 +576,29 @@ async fn a_promotion_applies_the_rows_that_only_wait_for_definitions() {
     let promoted = site.daemon.admin_command(&["promote", "--accept-loss"]);
     assert_eq!(site.replica.execute("TABLE t").await, ["1"], "{}", output_text(&promoted));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_holds_on_each_shard_alone_gets_a_weaker_form() {
+    let tables = "CREATE TABLE posts (id int PRIMARY KEY, slug text, parent int);
+        INSERT INTO posts VALUES (inet_server_port(), 'welcome');
+        ALTER TABLE posts ADD CHECK (id > 0) NOT VALID,
+            ADD FOREIGN KEY (parent) REFERENCES posts NOT VALID;
+        CREATE MATERIALIZED VIEW listing AS SELECT slug, id FROM posts;
+        CREATE UNIQUE INDEX ON listing (slug); CREATE UNIQUE INDEX ON listing (id)";
+    let site = Site::start(2, "").await;
+    for source in &site.sources {
+        source.execute(tables).await;
+    }
+    let indexes = "SELECT 1 FROM pg_index WHERE indrelid = to_regclass('listing')
+        HAVING count(*) = 2 AND count(*) FILTER (WHERE indisunique) = 1";
+    site.replica.until_rows(indexes).await;
+    assert_eq!(site.replica.execute("SELECT count(*) FROM listing").await, ["2"]);
+
+    let validate = "ALTER TABLE posts VALIDATE CONSTRAINT posts_id_check,
+        VALIDATE CONSTRAINT posts_parent_fkey, ADD later int";
+    site.sources[0].execute(validate).await;
+    site.daemon.until_green();
+    let validated = "SELECT convalidated FROM pg_constraint
+        WHERE conrelid = 'posts'::regclass AND contype IN ('c', 'f')";
+    assert_eq!(site.replica.execute(validated).await, ["f", "f"]);
+}

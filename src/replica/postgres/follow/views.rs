@@ -21,11 +21,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Notify;
+use tokio_postgres::error::SqlState;
 use tracing::{debug, info, warn};
 use untorn_pg_client::limits::BRIEF_LOCK_TIMEOUT_MS;
 use untorn_pg_client::login::Session;
 use untorn_pg_client::source_settings::Work;
-use untorn_pg_client::{Failure, Sql, citus_version};
+use untorn_pg_client::{Failure, Sql, citus_version, quote};
 use untorn_schema::unreadable::{self, IS_REFRESH};
 use untorn_schema::{Catalog, ViewVersions, Watch};
 
@@ -43,6 +44,12 @@ const WRITTEN_TABLE: &str = "
     SELECT c.oid::regclass FROM pg_catalog.pg_locks JOIN pg_catalog.pg_class c ON c.oid = relation
     WHERE pid = pg_catalog.pg_backend_pid() AND mode = 'RowExclusiveLock' AND c.oid >= 16384
         AND relkind IN ('r', 'p', 'f') AND relpersistence <> 't'";
+
+/// Returns a row if the ledger has the index $2 of the view $1. Both names are quoted.
+const IS_FOLLOWED: &str = "
+    SELECT FROM untorn.schema_ledger, pg_catalog.jsonb_array_elements(entries::jsonb) AS entry
+    WHERE digest = pg_catalog.sha256(pg_catalog.convert_to($1, 'UTF8'))
+        AND entry -> 0 ->> 'name' = $2";
 
 /// Maps each view's quoted name to its versions, one for each source at which it is populated.
 type Wanted = BTreeMap<String, Vec<i64>>;
@@ -328,6 +335,20 @@ async fn refresh_all(
     }
 }
 
+/// Drops a source's unique index that has made a refresh fail, and returns any other failure.
+///
+/// Values may be unique at each source, and not at the replica. The next migration cannot create
+/// the index again, and so gives it its weak form (rule "weak forms").
+async fn drop_violated_index(sql: &mut Sql, view: &str, failure: Failure) -> Result<(), Failure> {
+    let index = quote(&failure.origin.constraint);
+    if failure.code != SqlState::UNIQUE_VIOLATION.code()
+        || sql.query(IS_FOLLOWED, &[&view, &index]).await?.is_empty()
+    {
+        return Err(failure);
+    }
+    sql.text(&format!("DROP INDEX {}.{index}", quote(&failure.origin.schema))).await.map(drop)
+}
+
 /// Refreshes a view and records its version, in one transaction. The caller rolls back after an
 /// error.
 async fn refresh(
@@ -343,7 +364,10 @@ async fn refresh(
     // A concurrent refresh blocks no reader, but cannot compare the values of every type.
     let concurrently = switch.around(&format!("REFRESH MATERIALIZED VIEW CONCURRENTLY {name}"));
     if !has_key || sql.attempt(&concurrently).await?.is_err() {
-        sql.text(&switch.around(&format!("REFRESH MATERIALIZED VIEW {name}"))).await?;
+        let refresh = switch.around(&format!("REFRESH MATERIALIZED VIEW {name}"));
+        while let Err(failure) = sql.attempt(&refresh).await? {
+            drop_violated_index(sql, name, failure).await?;
+        }
     }
     if let Some(table) = sql.text(WRITTEN_TABLE).await? {
         return Err(Failure::connection(format!("its query writes to table {table}")));

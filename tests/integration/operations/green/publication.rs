@@ -162,3 +162,18 @@ async fn a_table_of_one_of_two_sources_comes_back(variant: Variant) {
     site.at_source("UPDATE totals SET id = 5; ALTER PUBLICATION untorn ADD TABLE totals").await;
     site.green("it is published again").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_filtered_table_s_columns_swap_their_names_and_swap_back() {
+    let mut site = Site::new(Setup::default()).await;
+    site.everywhere("CREATE TABLE t (id int PRIMARY KEY, a int, b int)").await;
+    site.at_source("CREATE PUBLICATION untorn FOR TABLE t WHERE (id > 0)").await;
+    site.start();
+    site.green("the first copy").await;
+
+    let swap =
+        "ALTER TABLE t RENAME a TO x; ALTER TABLE t RENAME b TO a; ALTER TABLE t RENAME x TO b";
+    site.at_source(&format!("{swap}; INSERT INTO t VALUES (1, 10, 20); {swap}")).await;
+    site.green("the swaps").await;
+    assert_eq!(site.replica().execute("SELECT a, b FROM t").await, ["10|20"]);
+}

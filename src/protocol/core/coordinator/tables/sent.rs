@@ -93,6 +93,16 @@ fn postpone_copy(
     numbers.iter().any(|number| *number > highest)
 }
 
+/// Whether sent names are in another order than in the last reading. Columns never move, so a name
+/// then belongs to another column, which a reading misses if the rename is undone.
+fn has_exchanged_names(source: &SourceTable, sent: &[Column]) -> bool {
+    let number_of = |column: &Column| {
+        let mut live = source.read.columns.iter().filter(|known| source.is_live(known));
+        live.find(|known| known.name == column.name).map(|known| known.number)
+    };
+    !sent.iter().filter_map(number_of).is_sorted()
+}
+
 impl Judge<'_> {
     /// Returns a server's table, if its columns are identified by the attribute numbers of this
     /// relation.
@@ -272,6 +282,11 @@ impl Judge<'_> {
         } else {
             // Where a column is its name, only the values that the stream has removed are in doubt.
             is_attributed = info.numbers != ColumnNumbers::Unknown;
+            let source = self.tables.source(stream, name).filter(|source| {
+                source.read.relation == info.relation
+                    && self.progress(stream, name) == Progress::Complete
+            });
+            is_attributed &= !source.is_some_and(|source| has_exchanged_names(source, &columns));
             is_attributed &= self.follow_unread_names(stream, name, &columns, info, &mut verdict);
             self.identify_by_name(stream, name, &mut columns);
         }
