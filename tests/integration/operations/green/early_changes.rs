@@ -124,7 +124,7 @@ async fn untorn_confirms_no_commit_in_a_standby_s_place() {
 
     let frozen = standby.freeze();
     let insert = async |id: u32, level: &str| {
-        let sql = format!("SET synchronous_commit = {level}; INSERT INTO tasks VALUES ({id})");
+        let sql = format!("SET synchronous_commit = {level}; INSERT INTO tasks VALUES (-{id})");
         site.at_source(&sql).await;
     };
     tokio::join!(insert(1, "on"), insert(2, "remote_write"), async {
