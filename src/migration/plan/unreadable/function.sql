@@ -2,10 +2,12 @@
 CREATE OR REPLACE FUNCTION untorn.unreadable(relation regclass, cause text) RETURNS boolean
     IMMUTABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    -- untorn's role maintains the table, but must not compute a materialized view from it.
-    IF current_setting('untorn.is_refresh', true) IS DISTINCT FROM 'on' AND EXISTS (
-        SELECT FROM pg_proc WHERE proname = 'unreadable' AND pronamespace = 'untorn'::regnamespace
-            AND pg_get_userbyid(proowner) IN (session_user, current_setting('role')))
+    -- untorn's role maintains the table, as may an administrator who acts like it. But no materialized view may be
+    -- computed from the table.
+    IF current_setting('untorn.is_refresh', true) IS DISTINCT FROM 'on' AND (
+        current_setting('session_replication_role') = 'replica' OR EXISTS (
+            SELECT FROM pg_proc WHERE proname = 'unreadable' AND pronamespace = 'untorn'::regnamespace
+                AND pg_get_userbyid(proowner) IN (session_user, current_setting('role'))))
     THEN
         RETURN true;
     END IF;

@@ -2,6 +2,7 @@
 
 use super::Trial;
 use crate::migrations::follow_schema::until_followed;
+use crate::migrations::unreadable::AS_UNTORN;
 use crate::tablets::cdc_source::output_text;
 use std::path::PathBuf;
 use untorn_support::postgres::Postgres;
@@ -65,7 +66,7 @@ async fn the_command_line_is_the_whole_installation() {
 
     a.execute("INSERT INTO t VALUES (1); INSERT INTO cards VALUES (1)").await;
     replica.until_rows("TABLE t").await;
-    assert!(replica.execute("TABLE cards").await.is_empty());
+    assert!(replica.execute(&format!("{AS_UNTORN} TABLE cards")).await.is_empty());
 }
 
 /// The chart's job mounts only the certificates that today's values name.

@@ -160,8 +160,13 @@ impl Site {
     async fn assert_probes(&self, values: &Values) {
         let is_last = format!("id % {KEYS} = {}", self.probes);
         assert_eq!(self.shards_in("t", &is_last).await, values.sources, "{values:?}");
-        let cards = if values.excludes_table { BTreeSet::new() } else { values.sources.clone() };
-        assert_eq!(self.shards_in("cards", &is_last).await, cards, "{values:?}");
+        if values.excludes_table {
+            // An ordinary query of an excluded table fails.
+            let cards = self.replica.tamper(&format!("SELECT id FROM cards WHERE {is_last}")).await;
+            assert_eq!(cards, [""; 0], "{values:?}");
+        } else {
+            assert_eq!(self.shards_in("cards", &is_last).await, values.sources, "{values:?}");
+        }
         let has_note = format!("{is_last} AND to_jsonb(t) ->> 'note' IS NOT NULL");
         let notes = if values.excludes_column { BTreeSet::new() } else { values.sources.clone() };
         assert_eq!(self.shards_in("t", &has_note).await, notes, "{values:?}");
