@@ -63,7 +63,7 @@ impl Site {
         let mut expected =
             query_rows(&self.sources, &format!("{} FROM {table} t", of_row("t"))).await;
         expected.sort();
-        let key = |row: &String| row.split('|').next().map(str::to_owned);
+        let key = |row: &String| row.split(',').next().map(str::to_owned);
         let differ = expected.windows(2).any(|it| key(&it[0]) == key(&it[1]) && it[0] != it[1]);
         if differ && !self.setup.replica_keys.contains(PREFERRED) {
             self.until_problem("key-overlap", Some(&format!("public.{table}"))).await;
@@ -342,7 +342,8 @@ async fn direct_copies_share_keys_and_a_recopy_writes_only_what_differs() {
     let replica_keys = format!("direct_copy_from = '32kB'\n{PREFERRED}").leak();
     let setup = Setup { sources: 3, replica_keys, ..Setup::default() };
     let mut site = site(setup, 2000).await;
-    site.at_sources("INSERT INTO customers SELECT i, i, CASE i WHEN 7 THEN inet_server_port() END FROM generate_series(1, 1200) i").await;
+    // The row that differs is beyond those that `init` compares.
+    site.at_sources("INSERT INTO customers SELECT i, i, CASE i WHEN 1100 THEN inet_server_port() END FROM generate_series(1, 1200) i").await;
     let third = site.sources.split_off(2);
     site.start();
     site.assert_versions("customers", "the first copy").await;
@@ -358,7 +359,7 @@ async fn direct_copies_share_keys_and_a_recopy_writes_only_what_differs() {
     until_true(site.replica(), "SELECT n IS NULL FROM customers WHERE id = 1").await;
     site.assert_versions("customers", "a recopy").await;
     assert_eq!(site.replica().execute(unwritten).await, before);
-    site.at_sources("UPDATE customers SET n = 7 WHERE id = 7").await;
+    site.at_sources("UPDATE customers SET n = 7 WHERE id = 1100").await;
     site.assert_versions("customers", "they agree").await;
     site.run(&["verify"]);
 }
