@@ -42,9 +42,8 @@ impl Site {
     }
 
     pub async fn start_with(count: usize, tables: &str, options: &[&str]) -> Self {
-        let Prepared { mut daemon, mut sources, replica } =
+        let Prepared { mut daemon, sources, replica } =
             Prepared::with_schema(count, tables, options).await;
-        sources.iter_mut().for_each(Postgres::reuse_sessions);
         daemon.start();
         until_followed(&daemon).await;
         Self { daemon, sources, replica }
