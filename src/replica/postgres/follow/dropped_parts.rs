@@ -73,7 +73,8 @@ async fn empty(sql: &mut Sql, table: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Empties those of these quoted tables that exist, including a partitioned table's partitions.
+/// Empties those of these quoted tables that exist, including a partitioned table's partitions, and
+/// the materialized views that have stored their rows.
 pub(crate) async fn empty_existing(sql: &mut Sql, tables: &[String]) -> Result<(), Failure> {
     let leaves = "
         SELECT DISTINCT c.oid::regclass::text AS name
@@ -85,6 +86,10 @@ pub(crate) async fn empty_existing(sql: &mut Sql, tables: &[String]) -> Result<(
     sql.text("SET LOCAL row_security = off").await?;
     for row in sql.query(leaves, &[&tables]).await? {
         empty(sql, row.try_get("name")?).await?;
+    }
+    for row in sql.query(include_str!("stored_readers.sql"), &[&tables]).await? {
+        let view: &str = row.try_get("name")?;
+        sql.text(&format!("REFRESH MATERIALIZED VIEW {view} WITH NO DATA")).await?;
     }
     Ok(())
 }
