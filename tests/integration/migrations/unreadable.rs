@@ -3,7 +3,6 @@
 use super::follow_schema::{Site, until_followed};
 use crate::tablets::cdc_source::output_text;
 use untorn_support::postgres::Postgres;
-use untorn_support::prepared::Prepared;
 
 /// Lets the rest of a session read the rows that an unreadable table has.
 pub const AS_UNTORN: &str = "SET ROLE untorn_writer;";
@@ -17,14 +16,6 @@ pub async fn error_of(server: &Postgres, query: &str) -> String {
 pub async fn assert_unreadable(server: &Postgres, query: &str) {
     let error = error_of(server, query).await;
     assert!(error.ends_with("is not replicated"), "{query}: {error}");
-}
-
-/// Unlike [`Site::start`], this keeps no session at the sources, which would prevent a promotion.
-async fn start(count: usize, tables: &str) -> Site {
-    let Prepared { mut daemon, sources, replica } = Prepared::with_schema(count, tables, &[]).await;
-    daemon.start();
-    until_followed(&daemon).await;
-    Site { daemon, sources, replica }
 }
 
 fn promote(site: &Site, options: &[&str], is_success: bool) -> String {
@@ -46,7 +37,7 @@ async fn unlogged_and_excluded_tables_fail_until_they_are_copied() {
         CREATE TABLE kept PARTITION OF parted FOR VALUES IN (1);
         CREATE UNLOGGED TABLE lost PARTITION OF parted DEFAULT; INSERT INTO parted VALUES (1), (2);
         CREATE TABLE pending AS SELECT 100 AS amount; CREATE TABLE paid (LIKE pending)";
-    let mut site = start(1, tables).await;
+    let mut site = Site::start(1, tables).await;
     for query in ["TABLE blocked", "TABLE payable", "SET ROLE ann; TABLE accounts", "TABLE parted"]
     {
         assert_unreadable(&site.replica, query).await;
@@ -100,7 +91,7 @@ async fn a_promotion_copies_unlogged_rows_and_large_objects_or_names_their_loss(
     let tables = r#"CREATE ROLE "a%p"; CREATE ROLE clerk; CREATE TABLE t (id int PRIMARY KEY);
         ALTER TABLE t OWNER TO "a%p"; GRANT SELECT ON t TO clerk;
         CREATE UNLOGGED TABLE sessions (id int PRIMARY KEY, next int GENERATED ALWAYS AS (id + 1) STORED)"#;
-    let site = start(2, tables).await;
+    let site = Site::start(2, tables).await;
     site.sources[0]
         .execute(
             r#"INSERT INTO sessions VALUES (1); SELECT lo_from_bytea(1, 'superuser');
@@ -135,7 +126,7 @@ async fn a_promotion_copies_unlogged_rows_and_large_objects_or_names_their_loss(
 async fn an_unplanned_promotion_loses_them_and_leaves_usable_tables() {
     let tables =
         "CREATE TABLE t (id int PRIMARY KEY); CREATE UNLOGGED TABLE cache AS SELECT 1 AS n";
-    let mut site = start(1, tables).await;
+    let mut site = Site::start(1, tables).await;
     site.sources[0].kill();
     assert!(promote(&site, &[], false).contains("large objects and unlogged rows of shard-a"));
     promote(&site, &["--accept-loss"], true);
