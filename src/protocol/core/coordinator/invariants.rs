@@ -93,7 +93,8 @@ fn has_all_records(state: &State, transaction: &Transaction) -> bool {
     let Some(commit) = &transaction.commit else { return false };
     let branches = &transaction.branches;
     let Some(listed) = &commit.listed else {
-        let has_outcomes = !transaction.is_guessed() || branches.iter().all(|b| b.ended);
+        let has_outcomes = !transaction.is_guessed()
+            || branches.iter().all(|b| b.ended || state.head(b.stream).is_none());
         return commit.discovered
             && has_outcomes
             && branches.iter().all(|b| b.applying || b.bystander);

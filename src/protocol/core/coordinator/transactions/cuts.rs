@@ -295,6 +295,11 @@ fn class_branches(state: &CommitState, class: &Class, member: &Transaction) -> C
     };
     let mut by_stream = ClassBranches::new();
     for transaction in transactions {
+        // What only a removed server has prepared will never commit.
+        let is_removed = |branch: &Branch| state.head(branch.stream).is_none();
+        if transaction.commit.is_none() && transaction.branches.iter().all(is_removed) {
+            continue;
+        }
         for branch in &transaction.branches {
             by_stream.entry(branch.stream).or_default().push_back((branch.opened, transaction.id));
         }

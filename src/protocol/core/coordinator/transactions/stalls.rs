@@ -169,7 +169,8 @@ impl Coordinator {
         let transaction = state.transactions.get(id).filter(|t| t.decision.is_none())?;
         let (cause, remedy) = match state.missing(transaction)? {
             Missing::Outcome(_) | Missing::Commit(_) => {
-                let branch = transaction.branches.iter().find(|branch| !branch.ended)?;
+                let is_open = |b: &&Branch| !b.ended && state.head(b.stream).is_some();
+                let branch = transaction.branches.iter().find(is_open)?;
                 (
                     still_prepared(state, transaction, branch),
                     "end it there with COMMIT PREPARED or ROLLBACK PREPARED".to_owned(),

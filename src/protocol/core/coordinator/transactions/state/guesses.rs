@@ -141,12 +141,14 @@ impl CommitState {
     }
 
     /// Returns a branch of a guessed transaction whose own server has not ended it. That of a
-    /// joining stream does not count, because the decision leaves it out.
+    /// joining stream does not count, because the decision leaves it out. Neither does that of a
+    /// removed server, which can only share the outcome of the others.
     pub(crate) fn unended_branch<'t>(&self, transaction: &'t Transaction) -> Option<&'t Branch> {
         if !transaction.is_guessed() || planted(Bug::OutcomeNotAwaited) {
             return None;
         }
-        transaction.branches.iter().find(|branch| !branch.ended && !self.is_unfenced(branch.stream))
+        let is_awaited = |stream| self.head(stream).is_some() && !self.is_unfenced(stream);
+        transaction.branches.iter().find(|branch| !branch.ended && is_awaited(branch.stream))
     }
 
     /// Returns the two-phase transactions without a commit, and all undecided ones with a commit.
@@ -206,7 +208,7 @@ impl CommitState {
         for id in committed {
             // A hold hides a missing part, but could not take back one that is rolled back.
             if self.transactions.get(id).is_some_and(Transaction::is_guessed) {
-                self.split_off_open_branches(id, |_, _| true);
+                self.split_off_open_branches(id, |state, stream| state.head(stream).is_some());
             }
             self.settle_guess(id);
         }
