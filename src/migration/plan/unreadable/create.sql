@@ -1,6 +1,6 @@
 -- Returns the statements that mark those of the tables $2 that exist, with the cause $1.
-SELECT name, pg_catalog.format('CREATE STATISTICS untorn.%I ON (untorn.unreadable(%L, %L)) FROM %s',
-    'unreadable_' || $1::text || '_' || pg_catalog.gen_random_uuid(), name, $1::text, name) AS statement
+SELECT name, pg_catalog.format('CREATE STATISTICS untorn.%I ON (untorn.unreadable(%L, %L, %L)) FROM %s',
+    'unreadable_' || $1::text || '_' || pg_catalog.gen_random_uuid(), name, $1::text, current_user, name) AS statement
 FROM pg_catalog.unnest($2::text[]) AS name
 JOIN pg_catalog.pg_class ON oid = pg_catalog.to_regclass(name) AND relkind IN ('r', 'p')
 -- Citus rejects statistics on expressions.

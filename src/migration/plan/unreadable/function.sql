@@ -1,13 +1,12 @@
 -- The planner calls this function for every query of a marked table. It is declared IMMUTABLE only for that.
-CREATE OR REPLACE FUNCTION untorn.unreadable(relation regclass, cause text) RETURNS boolean
+CREATE OR REPLACE FUNCTION untorn.unreadable(relation regclass, cause text, maintainer text) RETURNS boolean
     IMMUTABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     -- untorn's role maintains the table, as may an administrator who acts like it. But no materialized view may be
-    -- computed from the table.
+    -- computed from the table. The role is an argument, because the query's snapshot may be older than this function.
     IF current_setting('untorn.is_refresh', true) IS DISTINCT FROM 'on' AND (
-        current_setting('session_replication_role') = 'replica' OR EXISTS (
-            SELECT FROM pg_proc WHERE proname = 'unreadable' AND pronamespace = 'untorn'::regnamespace
-                AND pg_get_userbyid(proowner) IN (session_user, current_setting('role'))))
+        current_setting('session_replication_role') = 'replica'
+        OR maintainer IN (session_user::text, current_setting('role')))
     THEN
         RETURN true;
     END IF;

@@ -118,7 +118,7 @@ impl Marks {
 
 /// Makes all tables readable, for a promotion.
 pub async fn drop_marks(sql: &mut Sql) -> Result<(), Failure> {
-    sql.text("DROP FUNCTION IF EXISTS untorn.unreadable(regclass, text) CASCADE").await.map(drop)
+    sql.text("DROP FUNCTION IF EXISTS untorn.unreadable CASCADE").await.map(drop)
 }
 
 /// Returns those of these tables to which untorn has written rows.
