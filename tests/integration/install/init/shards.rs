@@ -46,7 +46,7 @@ async fn another_url_adds_a_shard_and_keeps_the_users_edits() {
     trial.sources = vec![second.url("postgres")];
     let refusal = "give out the same keys for public.plans, public.users\n";
     trial.init(&["--yes"], 1, &[refusal, "--shared", "--schema-per-source", "nothing was changed"]);
-    second.execute("SELECT setval('users_id_seq', 1000000)").await;
+    second.execute("UPDATE users SET id = setval('users_id_seq', 1000000)").await;
     let phrases = [
         "add source-2; restart untorn",
         "only source-1's rows of public.plans, public.schema_migrations",
