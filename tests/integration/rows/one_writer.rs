@@ -80,8 +80,8 @@ async fn reads_fail_while_two_copies_have_different_rows_with_one_key() {
     // Each server gives up one key, so that one of the deletes hits the row that hides the other.
     for (key, server) in (1..).zip(&servers) {
         daemon.start();
-        let cause = format!("different rows with key ({key}) in table public.t");
-        let status = daemon.until_status(&cause, |it| it.to_string().contains(&cause)).await;
+        let cause = "in table public.t, so reads of that table fail";
+        let status = daemon.until_status(cause, |it| it.to_string().contains(cause)).await;
         assert_eq!(status["replication"]["state"], "degraded", "{status:#}");
         daemon.until("the equal rows", || daemon.scan("public.equal", "safe", "csv").ok()).await;
         assert!(daemon.scan("public.t", "safe", "csv").is_err());
