@@ -149,7 +149,7 @@ async fn a_key_that_two_sources_insert_holds_readers_unless_the_rows_are_equal()
     replica.until_rows("SELECT 1 FROM kinds WHERE id = 3").await;
 
     sources[1].execute("INSERT INTO kinds VALUES (2, 'other')").await;
-    until_status_contains(&daemon, "key-overlap").await;
+    until_status_contains(&daemon, "readers are held until").await;
     let name = "SELECT name FROM kinds WHERE id = 2";
     assert_eq!(replica.execute(name).await, ["b"]);
     sources[0].execute("DELETE FROM kinds WHERE id = 2").await;
