@@ -6,7 +6,7 @@
 
 use super::ledger::RoleLedger;
 use super::lock_out::{self, LockOut};
-use super::plan::Planner;
+use super::plan::{LockOuts, Planner};
 use super::settings::with_server_wide;
 use super::{Change, Fact, RoleState, Roles, passwords};
 use crate::migrate::is_transient;
@@ -109,10 +109,12 @@ pub async fn follow(
     sql: &mut Sql,
     sources: &[Option<Arc<Roles>>],
     writer: &str,
+    lock_outs: LockOuts,
 ) -> Result<RoleState, Failure> {
     let read: Vec<_> = sources.iter().flatten().cloned().collect();
     let mut planner = Planner::read(sql, &read, writer).await?;
     planner.is_partial = read.len() < sources.len();
+    planner.lock_outs = lock_outs;
 
     let changes = planner.changes();
     let mut failures = BTreeMap::new();

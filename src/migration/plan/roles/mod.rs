@@ -26,6 +26,7 @@ pub(crate) use change::Change;
 pub(crate) use follow::compare;
 pub use follow::{follow, undo_lock_out};
 pub use locale::Locale;
+pub use plan::LockOuts;
 pub use settings::SettingValues;
 pub use setup::{PrivilegedOwner, Setup, SetupStep};
 pub(crate) use stand_ins::named_roles;

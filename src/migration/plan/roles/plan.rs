@@ -17,6 +17,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_pg_client::quote;
 
+/// What it means that a source has revoked CONNECT.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum LockOuts {
+    /// An administrator has decided that, so the replica does the same.
+    Followed,
+    /// A switchover keeps the application out until the replica takes it in.
+    Ignored,
+}
+
 /// The state of the roles on all servers. All names of roles are quoted.
 pub(super) struct Planner {
     /// The sources' roles, under the replica's names.
@@ -35,6 +44,7 @@ pub(super) struct Planner {
     pub(super) is_first: bool,
     /// Whether a source could not be read. Then only what the others have revoked is followed.
     pub(super) is_partial: bool,
+    pub(super) lock_outs: LockOuts,
 }
 
 impl Planner {
@@ -56,6 +66,7 @@ impl Planner {
             named: BTreeSet::new(),
             is_first: false,
             is_partial: false,
+            lock_outs: LockOuts::Followed,
         };
         planner.observe(replica);
         planner
@@ -249,7 +260,10 @@ impl Planner {
     /// Returns the changes in the order in which to make them.
     pub(super) fn changes(&self) -> BTreeSet<Change> {
         let relevant = self.relevant();
-        let surplus = self.ledger.followed.iter().filter(|fact| !self.is_wanted(fact));
+        let is_ignored =
+            |fact: &Fact| self.lock_outs == LockOuts::Ignored && matches!(fact, Fact::Connect(_));
+        let surplus =
+            self.ledger.followed.iter().filter(|fact| !self.is_wanted(fact) && !is_ignored(fact));
         if self.is_partial {
             // Only those facts are revoked that the unread source could not make wanted again.
             let is_certain = |fact: &&Fact| match fact {

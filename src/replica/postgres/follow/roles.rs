@@ -10,8 +10,8 @@ use std::time::Instant;
 use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::RecordKind;
 use untorn_core::problem::Problem;
-use untorn_pg_client::Failure;
-use untorn_schema::roles::{self, RoleState, Roles};
+use untorn_pg_client::{Failure, own_schema};
+use untorn_schema::roles::{self, LockOuts, RoleState, Roles};
 use untorn_store::staging::{RecordChanges, Staging};
 
 /// The record of [`RecordKind::Roles`] that has a source's roles.
@@ -65,8 +65,9 @@ impl Follower {
         // Continue after an error, so that a server that is down does not delay a revocation on the
         // others.
         let mut result = Ok(());
+        let mut lock_outs = LockOuts::Followed;
         for server in &self.servers {
-            match Box::pin(server.change_roles(sources)).await {
+            match Box::pin(server.change_roles(sources, &mut lock_outs)).await {
                 Ok(Some(roles)) => self.set_roles(server, roles),
                 Ok(None) => {}
                 Err(failure) => result = Err(server.problem(&failure)),
@@ -141,17 +142,22 @@ impl Follower {
 
 impl FollowedServer {
     /// Changes this server's roles to match the sources', and returns their new state. Returns
-    /// `None` if the replica has been promoted.
+    /// `None` if the replica has been promoted. The first server sets `lock_outs` for all, because
+    /// only it knows of a switchover.
     async fn change_roles(
         &self,
         sources: &[Option<Arc<Roles>>],
+        lock_outs: &mut LockOuts,
     ) -> Result<Option<RoleState>, Failure> {
         let mut sql =
             self.target.borrow_sql(&[("search_path", ""), ("lock_timeout", "2s")]).await?;
         if !begin_before_promotion(&mut sql).await? {
             return Ok(None);
         }
-        let roles = roles::follow(&mut sql, sources, self.target.user()).await?;
+        if self.index == 0 && own_schema::has_rows(&sql, "pause").await? {
+            *lock_outs = LockOuts::Ignored;
+        }
+        let roles = roles::follow(&mut sql, sources, self.target.user(), *lock_outs).await?;
         sql.text("COMMIT").await?;
         self.target.give_back(sql);
         Ok(Some(roles))
