@@ -105,7 +105,7 @@ impl ClientOptions {
         };
         Ok(match config.filter(is_its_address) {
             Some(config) if !config.data_dir.as_os_str().is_empty() => {
-                address.with_token_file(Token::file_in(&config.data_dir))
+                address.with_data_dir(&config.data_dir)
             }
             _ => address,
         })

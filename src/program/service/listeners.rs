@@ -9,7 +9,7 @@ use crate::limits::LISTEN_BACKLOG;
 use std::net::SocketAddr;
 use std::path::Path;
 use tokio::net::{TcpListener, TcpSocket};
-use untorn_api::access::{Keyring, Listener};
+use untorn_api::access::{Keyring, Listener, Token};
 use untorn_control::config::{DaemonConfig, LeaderConfig, Listen};
 
 /// The listeners that a daemon has bound.
@@ -68,6 +68,7 @@ fn bind_with_token(
     socket.bind(address).map_err(failed)?;
 
     let token = open_token(data_dir)?;
+    token.lock().map_err(ServiceError::in_file(&Token::file_in(data_dir)))?;
     if let Err(error) = token.link(socket.local_addr().map_err(failed)?) {
         // Commands also find the token by the configuration, so a home directory is optional.
         tracing::info!(key, %error, "could not link the token in ~/.untorn");

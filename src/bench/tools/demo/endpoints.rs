@@ -23,6 +23,7 @@ pub(super) async fn serve_admin(
     if let Some(inspect) = inspect {
         let listener = listen(ADMIN_PORT).await?;
         address = Some(format!("http://{}", listener.local_addr()?));
+        token.lock()?;
         // The demo has no configuration, so commands find its token only by this link.
         if let Err(error) = token.link(listener.local_addr()?) {
             tracing::info!(%error, "could not link the token in ~/.untorn");

@@ -9,7 +9,7 @@ use crate::config::{DaemonConfig, ReplicaConfig, SourceConfig};
 use crate::limits::PROBLEMS_PRINTED;
 use crate::status::{Status, StreamHealth};
 use tokio::time::timeout;
-use untorn_api::access::{Address, Token};
+use untorn_api::access::Address;
 use untorn_applier::limits::DOUBTFUL_LISTED;
 use untorn_core::coordinator::Coordinator;
 use untorn_core::problem::command;
@@ -65,7 +65,7 @@ impl ConnectReport {
             return;
         }
         let url = format!("http://{}", listen.address);
-        let daemon = Address::from(&url).with_token_file(Token::file_in(&config.data_dir));
+        let daemon = Address::from(&url).with_data_dir(&config.data_dir);
         let status = async { AdminClient::connect(daemon).await?.status().await };
         let Ok(Ok(status)) = timeout(RESPONSE_TIMEOUT, status).await else { return };
         self.warn_about_problems(config, &url, &status);

@@ -7,7 +7,7 @@
 use super::channel::Channel;
 use super::keys::ClientKeys;
 use super::secret::Secret;
-use super::token::{self, Token};
+use super::token::{self, Token, TokenFile};
 use super::trusted::Trusted;
 use crate::limits::{GRPC_CONNECT_MS, GRPC_KEEPALIVE_MS, GRPC_WINDOW_BYTES};
 use hyper_util::rt::TokioIo;
@@ -15,7 +15,7 @@ use rustls::pki_types::ServerName;
 use std::error::Error;
 use std::fmt;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -31,7 +31,7 @@ pub struct Address {
     url: String,
     keys: Option<Arc<ClientKeys>>,
     /// A file that may have the server's token, besides the link in the user's home directory.
-    token_file: Option<PathBuf>,
+    token_file: Option<TokenFile>,
 }
 
 /// An invalid server address.
@@ -82,7 +82,13 @@ impl Address {
     /// Also presents the token in this file, unless the connection has TLS.
     #[must_use]
     pub fn with_token_file(self, file: PathBuf) -> Self {
-        Self { token_file: Some(file), ..self }
+        Self { token_file: Some(TokenFile::Given(file)), ..self }
+    }
+
+    /// Like [`Self::with_token_file`], for the token of a data directory while its process runs.
+    #[must_use]
+    pub fn with_data_dir(self, data_dir: &Path) -> Self {
+        Self { token_file: Some(TokenFile::Own(Token::file_in(data_dir))), ..self }
     }
 
     /// Whether the host is `localhost` or a loopback IP address.
@@ -97,19 +103,19 @@ impl Address {
         self.url.parse::<Uri>().ok()?.port_u16()
     }
 
-    /// Returns the first token that a call would present.
+    /// Returns the first token that a call would present if the server were running.
     #[must_use]
     pub fn token(&self) -> Option<Secret> {
-        self.token_files().iter().find_map(|file| Token::read(file))
+        self.token_files().iter().find_map(|file| Token::read(file.path()))
     }
 
-    fn token_files(&self) -> Vec<PathBuf> {
+    fn token_files(&self) -> Vec<TokenFile> {
         if self.keys.is_some() {
             return Vec::new();
         }
         let uri = self.url.parse::<Uri>().unwrap_or_default();
         let links = token::links_for(bare_host(&uri), uri.port_u16().unwrap_or_default());
-        self.token_file.iter().cloned().chain(links).collect()
+        self.token_file.iter().cloned().chain(links.into_iter().map(TokenFile::Listed)).collect()
     }
 
     /// Like [`Address::channel`], but connects immediately.

@@ -4,15 +4,22 @@
 //! A client that knows only an address finds the file by a link in its user's home directory, which
 //! the process leaves for each address that it binds. So one user's processes reach each other
 //! without any setting, and a token is sent only to the address that it belongs to.
+//!
+//! While a process is stopped, any user can listen on its port. So a process locks its token once
+//! it has the port, and clients present a data directory's token only while it is locked.
 
 use super::provider::crypto_provider;
 use super::role::Role;
 use super::secret::Secret;
-use std::fs::{self, DirBuilder, File, Permissions};
+use crate::limits::OWNER_WAIT_MS;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 /// The header in which a response tells the token's holder the key of the status page.
 pub const PAGE_KEY_HEADER: &str = "untorn-page-key";
@@ -22,6 +29,43 @@ const SECRET_BYTES: usize = 16;
 
 /// The length beyond which a file does not contain a token.
 const TOKEN_CHARS_MAX: usize = 256;
+
+/// The pause between attempts to lock a token. A client's test of the lock takes microseconds.
+const LOCK_RETRY: Duration = Duration::from_millis(2);
+
+/// The tokens that this process has locked, by device and inode. The locks last until it exits,
+/// because its listeners share a token, and are bound again during the start.
+static LOCKED: Mutex<BTreeMap<(u64, u64), File>> = Mutex::new(BTreeMap::new());
+
+/// A place where a client may find a server's token.
+#[derive(Clone, Debug)]
+pub(super) enum TokenFile {
+    /// A copy that the user has provided.
+    Given(PathBuf),
+    /// The server's own file.
+    Own(PathBuf),
+    /// An entry of `~/.untorn`, which is either a link to the server's own file, or a copy.
+    Listed(PathBuf),
+}
+
+impl TokenFile {
+    pub(super) fn path(&self) -> &Path {
+        match self {
+            Self::Given(path) | Self::Own(path) | Self::Listed(path) => path,
+        }
+    }
+
+    /// Whether the file is a process's own, and that process does not run.
+    pub(super) fn is_of_stopped_process(&self) -> bool {
+        let is_own = match self {
+            Self::Given(_) => false,
+            Self::Own(_) => true,
+            Self::Listed(path) => path.is_symlink(),
+        };
+        // A file system without locks returns an error here, which proves nothing.
+        is_own && File::open(self.path()).is_ok_and(|file| file.try_lock_shared().is_ok())
+    }
+}
 
 /// The secret that a process requires of its clients.
 #[derive(Clone, Debug)]
@@ -91,6 +135,29 @@ impl Token {
     pub fn link_for(address: SocketAddr) -> Option<PathBuf> {
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         Some(std::env::home_dir()?.join(".untorn").join(format!("{address}.token")))
+    }
+
+    /// Tells clients that this process has bound its address, and may receive the token.
+    pub fn lock(&self) -> io::Result<()> {
+        // NFS grants an exclusive lock only to a writer.
+        let file = File::options().read(true).write(true).open(&self.file)?;
+        let metadata = file.metadata()?;
+        let id = (metadata.dev(), metadata.ino());
+        let mut locked = LOCKED.lock();
+        if locked.contains_key(&id) {
+            return Ok(());
+        }
+
+        // If the wait ends, another process uses the directory, and opening the stores reports that.
+        let deadline = Instant::now() + Duration::from_millis(OWNER_WAIT_MS);
+        while matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
+            if Instant::now() >= deadline {
+                return Ok(());
+            }
+            std::thread::sleep(LOCK_RETRY);
+        }
+        locked.insert(id, file);
+        Ok(())
     }
 
     /// Lets this user's clients find the token by an address that this process has bound.

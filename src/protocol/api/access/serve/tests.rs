@@ -227,6 +227,32 @@ async fn only_probes_are_served_without_a_credential_or_for_another_site() {
     }
 }
 
+/// The listener stands for another user's, which has taken the port of a stopped process.
+#[tokio::test]
+async fn a_token_is_presented_only_while_its_process_has_the_port() {
+    let dir = tempfile::tempdir().unwrap();
+    let token = Token::open(dir.path()).unwrap();
+    let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", tcp.local_addr().unwrap());
+    let listener = Listener::with_token(tcp, token.clone());
+    let routes = Router::new().fallback(async || "page");
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { serve(listener, routes, std::future::pending()).await.unwrap() });
+
+    let mut channel = Address::from(&url).with_data_dir(dir.path()).channel().unwrap();
+    let mut call = async || {
+        let request = http::Request::post(format!("{url}/untorn.admin.v1.AdminService/Status"));
+        let request = request.body(tonic::body::Body::empty()).unwrap();
+        let response = channel.ready().await.unwrap().call(request).await.unwrap();
+        Status::from_header_map(response.headers()).map(|status| status.code())
+    };
+    assert_eq!(call().await, Some(tonic::Code::Unavailable));
+    for _ in 0..2 {
+        token.lock().unwrap();
+        assert_eq!(call().await, None);
+    }
+}
+
 /// A web page can make a local browser post to an unauthenticated port, but not over cleartext
 /// HTTP/2. So gRPC is served only over HTTP/2.
 #[tokio::test]
