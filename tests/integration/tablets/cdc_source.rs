@@ -3,6 +3,7 @@
 
 mod postgres_replica;
 
+use crate::install::slot_ownership::on_tablet_server;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -509,4 +510,28 @@ async fn verify_compares_both_sides_as_of_one_time() {
     };
     let printed = output_text(&world.daemon.until("the stamps differ", differs).await);
     assert!(printed.contains("stamp"), "{printed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_copy_goes_into_a_tablet_that_has_lost_its_directory() {
+    let (mut server, port) = Daemon::tablets(&["r0"]);
+    let mut world = World::with_sections("", "a", &on_tablet_server(port));
+    world.daemon.start();
+    world.until_equal("at first").await;
+
+    let volume = server.directory().join("volume");
+    server.terminate();
+    std::fs::rename(server.data(), &volume).unwrap();
+    server.start();
+    let is_lost = |status: &Value| status.to_string().contains("lost acknowledged writes");
+    world.daemon.until_status("the loss is noticed", is_lost).await;
+    let refusal = output_text(&world.daemon.admin_command(&["recopy", "--server", "a"]));
+    assert!(refusal.contains("a copy cannot repair this"), "{refusal}");
+
+    server.terminate();
+    std::fs::remove_dir_all(server.data()).unwrap();
+    std::fs::rename(&volume, server.data()).unwrap();
+    server.start();
+    world.untorn("retry");
+    world.until_equal("after the restore").await;
 }
