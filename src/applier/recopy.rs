@@ -14,7 +14,7 @@ use untorn_api::leader::{LeaderError, StreamState};
 use untorn_api::source::SourceError;
 use untorn_core::coordinator::{Coordinator, Promise};
 use untorn_core::limits::CONNECT_TIMEOUT;
-use untorn_core::problem::{DELETE_REMOVED_ROWS, Kind};
+use untorn_core::problem::{DELETE_REMOVED_ROWS, Kind, Problem};
 use untorn_core::record::HybridTime;
 
 /// How often a stream is checked for whether it has tried to connect.
@@ -125,9 +125,8 @@ impl Inspector {
         table: Option<&str>,
     ) -> Result<RecopyResult, LeaderError> {
         // Only a PostgreSQL replica is repaired by a rebuild.
-        let lost = self.apply_failures().into_iter().find(|it| it.cause.kind == Kind::ReplicaLost);
-        if let Some(lost) = lost.filter(|_| !self.is_read_directly()) {
-            return Ok(Err(format!("a copy cannot repair this: {}", lost.cause)));
+        if let Some(lost) = self.lost_tablet().filter(|_| !self.is_read_directly()) {
+            return Ok(Err(format!("a copy cannot repair this: {lost}")));
         }
 
         // A new copy of a CDC service abandons its current streams, so check first that the service
@@ -204,6 +203,17 @@ impl Inspector {
     ) -> Result<(), LeaderError> {
         let leader = self.leader_handle()?;
         leader.update(move |leader, now| leader.handle_failed_backfill(now, stream, &table)).await
+    }
+
+    /// Returns the problem of a tablet that has lost its data. A puller may notice that first.
+    fn lost_tablet(&self) -> Option<Problem> {
+        let mut causes = Vec::from_iter(self.apply_failures().into_iter().map(|it| it.cause));
+        for (_, progress) in self.all_progress() {
+            if let StreamState::Stopped { cause } = progress.state {
+                causes.push(cause);
+            }
+        }
+        causes.into_iter().find(|cause| cause.kind == Kind::ReplicaLost)
     }
 
     /// Waits, with a timeout, until the puller of a PostgreSQL server has tried to connect.
