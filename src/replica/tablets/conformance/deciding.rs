@@ -295,3 +295,26 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
         [("a", "second"), ("b", "second"), ("c", "second"), ("m", "2"), ("n", "2"), ("own", "2")];
     assert_eq!(rig.rows(LogPosition(9), LATEST).await, pairs(&visible));
 }
+
+/// A row that moves to another stream and back within one batch stops neither stream.
+pub async fn a_row_may_move_twice_in_one_batch(rig: Rig) {
+    let rig = rig.announced().await;
+    rig.store(batch(S1, After(0), vec![(1, vec![put(1, "m", "1")])])).await;
+    rig.commit(LogPosition(1), vec![branch(S1, 1)]).await;
+
+    // The first move begins with its insert, and the second with its delete.
+    let at_first = vec![(2, vec![delete(2, "m")]), (3, vec![put(3, "m", "3")])];
+    let at_second = vec![(1, vec![put(1, "m", "2")]), (2, vec![delete(2, "m")])];
+    rig.store(batch(S1, After(1), at_first)).await;
+    rig.store(batch(S2, After(0), at_second)).await;
+    let moves = vec![
+        commit(LogPosition(2), Time(20), vec![branch(S2, 1), branch(S1, 2)]),
+        commit(LogPosition(3), Time(30), vec![branch(S2, 2), branch(S1, 3)]),
+    ];
+    let moves = ApplyBatch { one_writer: true, ..decisions(After(1), UpTo(3), moves) };
+    rig.tablet().apply(moves).await.unwrap();
+
+    assert_eq!(rig.rows(LogPosition(3), LATEST).await, pairs(&[("m", "3")]));
+    rig.store(batch(S1, After(3), vec![(4, vec![put(4, "next", "1")])])).await;
+    rig.store(batch(S2, After(2), vec![(3, vec![put(3, "other", "1")])])).await;
+}

@@ -223,8 +223,11 @@ impl<S: Store> TabletState<S> {
             return Ok(effect);
         }
 
-        // The deleted row may have hidden another stream's, as after two copies.
+        // The deleted row may have hidden another stream's, as after two copies. The delete is not
+        // in the step yet, so the record of it must outlast this write.
+        let unwritten = std::mem::take(&mut applying.step.unwritten);
         self.write_step(applying.step)?;
+        applying.step.unwritten = unwritten;
         let mut streams = self.rows_by_stream(write.table, key)?.into_keys();
         let other = streams.find(|other| *other != applying.branch.stream);
         Ok(other.map_or(effect, WriteEffect::KeepsOther))
