@@ -321,6 +321,7 @@ fn apply() -> Vec<u8> {
         safe_position: 3,
         work: works.map(|(work, position)| pb::Decided { position, work: Some(work) }).collect(),
         one_writer: false,
+        held: false,
     }
     .encode_to_vec()
 }

@@ -247,7 +247,12 @@ impl LeaderTask {
             // A tablet without new decisions still needs the new position, because reads wait until
             // it has received the log up to their read point.
             let through = self.coordinator.delivered_through(tablet);
-            outbox.queue.hand_over(&mut outbox.decisions, through, safe);
+            outbox.queue.hand_over(
+                &mut outbox.decisions,
+                through,
+                safe,
+                self.coordinator.is_durably_held(),
+            );
         }
     }
 

@@ -542,6 +542,7 @@ fn batch(
         through,
         safe,
         one_writer: false,
+        is_held: queued.is_held,
         awaited: Vec::new(),
         work,
     }

@@ -52,6 +52,8 @@ pub(crate) struct QueuedDecisions {
     pub(crate) through: LogPosition,
     /// The newest safe read point at or before `through`.
     pub(crate) safe: Option<ReadPoint>,
+    /// Whether readers are held at the durable end of the log.
+    pub(crate) is_held: bool,
     /// The queue is closed: no more decisions will arrive.
     pub(crate) closing: bool,
 }
@@ -68,6 +70,7 @@ impl ApplyQueue {
         work: &mut Vec<Decided>,
         through: LogPosition,
         safe: Option<ReadPoint>,
+        is_held: bool,
     ) {
         let mut state = self.state.lock();
         // The leader calls this on every turn of its loop, which must not wake the executor.
@@ -78,6 +81,7 @@ impl ApplyQueue {
         state.work.extend(work.drain(..));
         state.through = through;
         state.safe = safe;
+        state.is_held = is_held;
         drop(state);
         self.changed.notify_one();
     }

@@ -244,6 +244,7 @@ fn decisions(After(follows): After, UpTo(through): UpTo, work: Vec<Decided>) -> 
         through: LogPosition(through),
         safe: None,
         one_writer: false,
+        is_held: false,
         awaited: Vec::new(),
         work,
     }
@@ -514,6 +515,7 @@ macro_rules! tablet_conformance {
             reads_wait_for_the_log, reads_long_chains,
             reads_the_safe_point_for_as_long_as_it_is_the_newest, refuses_malformed_batches,
             collects_old_versions, garbage_collects_truncations, lets_a_key_have_one_writer,
+            the_parts_of_a_move_may_be_applied_apart_during_a_hold,
             rows_deleted_during_copies_do_not_reappear, a_copy_keeps_rows_that_moved_here_before_it,
             a_copy_keeps_rows_that_moved_here_in_a_transaction_that_it_has,
             a_reinserted_row_survives_the_next_copy, a_copy_may_complete_before_its_table_is_hidden,

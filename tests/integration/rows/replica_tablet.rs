@@ -199,6 +199,7 @@ impl TabletRig {
             through: position,
             safe: safe.map(|safe| ReadPoint { position, time: time(safe) }),
             one_writer: true,
+            is_held: false,
             awaited,
             work: work.into_iter().map(|work| Decided { position, work }).collect(),
         };
@@ -435,6 +436,7 @@ async fn a_table_continues_when_the_commit_that_made_it_visible_loses_its_respon
         through: position,
         safe: None,
         one_writer: true,
+        is_held: false,
         awaited: Vec::new(),
         work: vec![Decided { position, work: make_visible(A, 10) }],
     };

@@ -134,6 +134,9 @@ pub struct ApplyBatch {
     /// stream that puts a row under a key where another stream has one is rejected from then on
     /// ([`TabletError::WrittenTwice`]), and a delete removes only its own stream's row.
     pub one_writer: bool,
+    /// Whether readers are held. The parts of a transaction may then be applied apart, so a row that
+    /// it moves can be on two streams. Neither is rejected, because the delete must still arrive.
+    pub is_held: bool,
     /// Table parts whose missing rows will be supplied by a copy that a later log entry requests.
     /// No reader sees those rows before then.
     pub awaited: Vec<(TableId, SourceTabletId)>,

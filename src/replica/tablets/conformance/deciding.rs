@@ -296,6 +296,25 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     assert_eq!(rig.rows(LogPosition(9), LATEST).await, pairs(&visible));
 }
 
+/// During a hold, a move's insert may precede the old stream's insert and delete. That stream must
+/// not be stopped, or the delete would never arrive.
+pub async fn the_parts_of_a_move_may_be_applied_apart_during_a_hold(rig: Rig) {
+    let rig = rig.announced().await;
+    let steps = [(S2, 1, put(1, "m", "2")), (S1, 1, put(1, "m", "1")), (S1, 2, delete(2, "m"))];
+    for (position, (stream, index, write)) in (1..).zip(steps) {
+        rig.store(batch(stream, After(index - 1), vec![(index, vec![write])])).await;
+        let work =
+            vec![commit(LogPosition(position), Time(position * 10), vec![branch(stream, index)])];
+        let held = ApplyBatch {
+            one_writer: true,
+            is_held: true,
+            ..decisions(After(position - 1), UpTo(position), work)
+        };
+        rig.tablet().apply(held).await.unwrap();
+    }
+    assert_eq!(rig.rows(LogPosition(3), LATEST).await, pairs(&[("m", "2")]));
+}
+
 /// A row that moves to another stream and back within one batch stops neither stream.
 pub async fn a_row_may_move_twice_in_one_batch(rig: Rig) {
     let rig = rig.announced().await;

@@ -243,6 +243,7 @@ async fn decide(tablet: &dyn TabletLeader, follows: LogPosition) -> Result<(), T
         through,
         safe,
         one_writer: false,
+        is_held: false,
         awaited: Vec::new(),
         work,
     };
@@ -412,8 +413,16 @@ async fn the_wal_applies_a_truncation_to_older_rows_that_arrive_later() {
     let follows = LogPosition(0);
     let through = LogPosition(4);
     let safe = None;
-    let decisions =
-        ApplyBatch { owner, follows, through, safe, one_writer: false, awaited: Vec::new(), work };
+    let decisions = ApplyBatch {
+        owner,
+        follows,
+        through,
+        safe,
+        one_writer: false,
+        is_held: false,
+        awaited: Vec::new(),
+        work,
+    };
     tablet.apply(decisions).await.unwrap();
 
     // Each write is reduced to its key, and whether it is a put.
@@ -467,6 +476,7 @@ async fn a_redone_transaction_does_not_fill_from_its_later_writes() {
             through,
             safe,
             one_writer: true,
+            is_held: false,
             awaited: Vec::new(),
             work,
         };
@@ -532,8 +542,16 @@ async fn a_restarted_copy_leaves_nothing_of_the_previous_attempt() {
     let follows = LogPosition(0);
     let through = LogPosition(3);
     let safe = None;
-    let decisions =
-        ApplyBatch { owner, follows, through, safe, one_writer: true, awaited: Vec::new(), work };
+    let decisions = ApplyBatch {
+        owner,
+        follows,
+        through,
+        safe,
+        one_writer: true,
+        is_held: false,
+        awaited: Vec::new(),
+        work,
+    };
     tablet.apply(decisions).await.unwrap();
 
     // The second start must have removed that record.
@@ -582,6 +600,7 @@ async fn a_moved_row_survives_a_resent_copy_start() {
             through,
             safe,
             one_writer: true,
+            is_held: false,
             awaited: Vec::new(),
             work,
         };
@@ -699,8 +718,16 @@ async fn snapshots_of_abandoned_copies_are_deleted_at_the_switch() {
     let follows = LogPosition(0);
     let through = LogPosition(2);
     let safe = None;
-    let decisions =
-        ApplyBatch { owner, follows, through, safe, one_writer: true, awaited: Vec::new(), work };
+    let decisions = ApplyBatch {
+        owner,
+        follows,
+        through,
+        safe,
+        one_writer: true,
+        is_held: false,
+        awaited: Vec::new(),
+        work,
+    };
     tablet.apply(decisions).await.unwrap();
 
     // Only the visible copy's snapshot remains.
@@ -733,6 +760,7 @@ async fn commit(tablet: &dyn TabletLeader, numbers: std::ops::RangeInclusive<u64
         through,
         safe: None,
         one_writer: false,
+        is_held: false,
         awaited: Vec::new(),
         work,
     };

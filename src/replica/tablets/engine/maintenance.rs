@@ -143,6 +143,7 @@ mod tests {
                 through: position,
                 safe,
                 one_writer: true,
+                is_held: false,
                 awaited: Vec::new(),
                 work,
             })
@@ -237,6 +238,7 @@ mod tests {
                 through,
                 safe,
                 one_writer: true,
+                is_held: false,
                 awaited: Vec::new(),
                 work,
             })

@@ -224,6 +224,7 @@ async fn apply(
         through,
         safe: None,
         one_writer: true,
+        is_held: false,
         awaited: Vec::new(),
         work,
     };

@@ -235,6 +235,7 @@ fn apply() -> impl Strategy<Value = ApplyBatch> {
                 time: HybridTime::from_u64(time),
             }),
             one_writer,
+            is_held: owner % 2 == 0,
             work,
         },
     )

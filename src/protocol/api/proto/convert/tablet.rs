@@ -132,6 +132,7 @@ impl From<ApplyBatch> for pb::ApplyRequest {
             safe_position: batch.safe.map_or(0, |safe| safe.position.0),
             work: into_all(batch.work),
             one_writer: batch.one_writer,
+            held: batch.is_held,
             awaited: batch
                 .awaited
                 .iter()
@@ -159,6 +160,7 @@ impl TryFrom<pb::ApplyRequest> for ApplyBatch {
             through: LogPosition(request.through),
             safe,
             one_writer: request.one_writer,
+            is_held: request.held,
             awaited: request
                 .awaited
                 .iter()

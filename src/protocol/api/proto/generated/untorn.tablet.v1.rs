@@ -316,6 +316,9 @@ pub struct ApplyRequest {
     /// requests.
     #[prost(message, repeated, tag = "9")]
     pub awaited: ::prost::alloc::vec::Vec<TablePart>,
+    /// Readers are held, so a stream is not rejected for writing a key that another one has.
+    #[prost(bool, tag = "10")]
+    pub held: bool,
 }
 /// One stream's part of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -82,6 +82,12 @@ impl Coordinator {
             .then_some(ReadPoint { position, time: HybridTime::MAX })
     }
 
+    /// Whether a hold is in progress at the durable end of the log.
+    #[must_use]
+    pub fn is_durably_held(&self) -> bool {
+        self.state().parts.holds.at(self.durable()).is_some()
+    }
+
     /// Returns the point at which readers stay while a generation joins, if its rows are intact.
     fn end_of_previous_generation(&self) -> Option<ReadPoint> {
         let generation = &self.commits().generation;

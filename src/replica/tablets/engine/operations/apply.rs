@@ -40,6 +40,7 @@ impl<S: Store> TabletState<S> {
         // The batch may commit local transactions whose records are still buffered.
         self.write_local_run()?;
         self.copies.set_awaited(&batch.awaited);
+        self.writers.is_held = batch.is_held;
         let applied = self.apply_batch_prefix(&mut batch);
         self.copies.set_awaited(&[]);
         if let Err(error) = applied {

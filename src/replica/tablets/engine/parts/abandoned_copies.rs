@@ -122,6 +122,7 @@ mod tests {
                 through,
                 safe,
                 one_writer: true,
+                is_held: false,
                 awaited: Vec::new(),
                 work,
             })

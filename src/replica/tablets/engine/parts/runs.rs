@@ -512,6 +512,7 @@ mod tests {
             through: position,
             safe: None,
             one_writer: false,
+            is_held: false,
             awaited: Vec::new(),
             work,
         };

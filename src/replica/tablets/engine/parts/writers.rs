@@ -6,7 +6,8 @@
 //! one of the two rows is deleted.
 //!
 //! A row may still move between two servers, in one transaction or in two, because the old server's
-//! delete resolves the double write.
+//! delete resolves the double write. While readers are held, no stream is stopped, because that
+//! delete may be further on in it. `duplicates.rs` still protects readers afterwards.
 
 use super::copies::{TablePart, parse_part};
 use super::keyspace::{damaged, scan};
@@ -62,6 +63,8 @@ pub(crate) struct Writers {
     by_table: BTreeMap<TableId, BTreeSet<SourceTabletId>>,
     /// The keys for which two streams have a row.
     double_writes: BTreeMap<(TableId, Vec<u8>), DoubleWrite>,
+    /// [`untorn_api::tablet::ApplyBatch::is_held`] of the batch being applied.
+    pub(crate) is_held: bool,
 }
 
 /// The effect of a write on other streams' rows with the same key.
@@ -180,6 +183,7 @@ impl Writers {
         // A put over another stream's row is a double write. Its transaction is already decided, so
         // the put is applied, and `check` rejects the stream's next batch.
         if let Some((first, _)) = others
+            && !self.is_held
             && self.double_writes.len() < TWICE_WRITTEN_KEYS
             && !self.double_writes.contains_key(&id)
         {

@@ -209,6 +209,7 @@ async fn sweep(
             through,
             safe,
             one_writer: false,
+            is_held: false,
             awaited: Vec::new(),
             work,
         })
