@@ -341,8 +341,8 @@ tests:
             exp_annotations:
               summary: Tables from shard-a may differ from their source
               description: >-
-                Other tables are still replicated. `untorn status` lists the tables, the cause and
-                the fix.
+                Other tables are still replicated, unless the sources' keys conflict.
+                `untorn status` lists the tables, the cause and the fix.
       - eval_time: 10m
         alertname: UntornTransactionIncomplete
         exp_alerts:
@@ -521,8 +521,8 @@ tests:
             exp_annotations:
               summary: Tables from shard-a may differ from their source
               description: >-
-                Other tables are still replicated. `untorn status` lists the tables, the cause and
-                the fix.
+                Other tables are still replicated, unless the sources' keys conflict.
+                `untorn status` lists the tables, the cause and the fix.
 
   - name: a table loses its replica identity
     interval: 1m
