@@ -16,7 +16,7 @@ use super::table_check::TableChecks;
 use super::tablets::ApplyQueue;
 use ::metrics::gauge;
 use futures::stream::{FuturesOrdered, StreamExt};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -37,6 +37,11 @@ use untorn_core::record::{Epoch, HybridTime, LogPosition, OpId, SourceTabletId};
 
 /// How long a request for a tablet's statistics may take.
 const STATS_DEADLINE: Duration = Duration::from_millis(500);
+/// How long the status waits for them. A scrape waits for both, which must stay below a second.
+const CONFLICTS_DEADLINE: Duration = Duration::from_millis(200);
+
+/// Each tablet's [`TabletStats::differing_keys`] as of its last response, by its name.
+type DifferingKeys = BTreeMap<String, Vec<(String, String)>>;
 
 /// The error for a request that only the transaction leader's process can serve.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -77,6 +82,7 @@ pub(super) struct LeaderView {
     pub(super) cut_lock: Arc<tokio::sync::Mutex<()>>,
     /// Locked for reading by whoever needs the streams to continue beyond the staging limit.
     pub(super) staging_waiver: Arc<tokio::sync::RwLock<()>>,
+    pub(super) differing_keys: Arc<parking_lot::Mutex<DifferingKeys>>,
 }
 
 impl Inspector {
@@ -243,14 +249,16 @@ impl Inspector {
     }
 
     /// Returns the tables in which several sources have different rows with one key
-    /// (rule "no choice"). It may take as long as [`Self::tablet_stats`].
+    /// (rule "no choice"). For a tablet that responds late, its last response counts.
     pub async fn conflicts(&self) -> TableProblems {
         if let Some(replica) = self.replica_schema() {
             return replica.conflicts();
         }
         let mut conflicts = TableProblems::new();
-        let stats = self.tablet_stats().await.into_iter().filter_map(|(_, stats)| stats);
-        for (table, key) in stats.flat_map(|stats| stats.differing_keys) {
+        let Some(view) = &self.local_leader else { return conflicts };
+        tokio::time::timeout(CONFLICTS_DEADLINE, self.tablet_stats()).await.ok();
+        let differing_keys = view.differing_keys.lock().clone();
+        for (table, key) in differing_keys.into_values().flatten() {
             let message = format!(
                 "several sources have different rows with key {key} in table {table}, so reads of \
                  that table fail"
@@ -329,12 +337,18 @@ impl Inspector {
     /// Returns each replica tablet's name, with its statistics if it responds in time. Empty if
     /// another process leads.
     pub async fn tablet_stats(&self) -> Vec<(String, Option<TabletStats>)> {
-        let Some(reader) = self.reader() else { return Vec::new() };
+        let Some(view) = &self.local_leader else { return Vec::new() };
         let mut requests = FuturesOrdered::new();
-        for tablet in reader.tablets.named() {
-            let stats = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats());
-            requests
-                .push_back(async { (tablet.name.clone(), stats.await.ok().and_then(Result::ok)) });
+        for tablet in view.reader.tablets.named() {
+            requests.push_back(async move {
+                let stats = tokio::time::timeout(STATS_DEADLINE, tablet.leader.stats()).await;
+                let stats = stats.ok().and_then(Result::ok);
+                if let Some(stats) = &stats {
+                    let keys = stats.differing_keys.clone();
+                    view.differing_keys.lock().insert(tablet.name.clone(), keys);
+                }
+                (tablet.name.clone(), stats)
+            });
         }
         requests.collect().await
     }

@@ -187,6 +187,7 @@ impl LocalLeader {
             log_stall: stall,
             cut_lock: Arc::default(),
             staging_waiver: Arc::default(),
+            differing_keys: Arc::default(),
         };
         Ok(Self { view, executors, task, background })
     }
