@@ -522,7 +522,8 @@ macro_rules! tablet_conformance {
             the_next_copy_may_complete_before_its_start_is_received,
             hidden_writes_do_not_conflict_with_other_streams,
             readers_during_a_copy_see_no_later_write, the_last_write_wins_during_a_copy,
-            a_resent_switch_discards_nothing, a_row_may_move_twice_in_one_batch);
+            a_resent_switch_discards_nothing, a_row_may_move_twice_in_one_batch,
+            a_copied_row_may_move_and_be_deleted_in_one_decision);
     };
     ($open:expr; $($rule:ident),*) => {
         $(#[tokio::test]

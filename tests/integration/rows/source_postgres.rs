@@ -100,7 +100,7 @@ async fn ordinary_and_prepared_transactions_come_with_their_ends() {
         "pay-1 applying 1",
         "pay-2 delete public.accounts(3)",
         "pay-2 applying 1",
-        "pay-1 commit Discovered",
+        "pay-1 commit Guessed",
         "pay-2 aborted",
     ];
     assert_eq!(replay.transcript, expected);
@@ -204,7 +204,7 @@ async fn what_was_prepared_while_the_slot_was_created_comes_at_its_commit() {
         "a:# commit OnlyThisStream",
         "late-commit put public.accounts(3) 3|3",
         "late-commit applying 1",
-        "late-commit commit Discovered",
+        "late-commit commit Guessed",
     ];
     assert_eq!(replay.transcript, expected);
     assert_eq!(replay.positions[3].index, 1, "the branch should take the position of its commit");
@@ -256,7 +256,7 @@ async fn a_large_transaction_is_staged_and_leaves_out_its_savepoint() {
     execute(&session, "COMMIT PREPARED 'large'").await;
     replay.take_transcript();
     replay.until("large commit").await;
-    assert_eq!(replay.transcript, ["large applying 8000", "large commit Discovered"]);
+    assert_eq!(replay.transcript, ["large applying 8000", "large commit Guessed"]);
     assert_eq!(
         replay.table("public.t"),
         postgres.execute("SELECT * FROM t ORDER BY concat_ws('|', id, body) COLLATE \"C\"").await
@@ -466,7 +466,7 @@ async fn a_stream_goes_on_where_it_was_left_over_a_crash_of_the_server() {
         "a:# put public.accounts(3) 3|3",
         "a:# applying 1",
         "a:# commit OnlyThisStream",
-        "pay commit Discovered",
+        "pay commit Guessed",
     ];
     assert_eq!(replay.transcript, expected);
     assert_eq!(replay.table("public.accounts"), ["1|1", "2|2", "3|3"]);

@@ -566,6 +566,22 @@ pub async fn a_copy_keeps_rows_that_moved_here_before_it(rig: Rig) {
     assert_eq!(rig.rows(LogPosition(12), LATEST).await, pairs(&[("late", "1")]));
 }
 
+/// Transactions that are decided together move a row out of a copy that is not visible yet, and
+/// delete it. The second delete does not bring back the copied row.
+pub async fn a_copied_row_may_move_and_be_deleted_in_one_decision(rig: Rig) {
+    let rig = rig.announced().await;
+    rig.switch(S1, LogPosition(1), TableSwitch::Hidden { time: time(1) }).await;
+    rig.switch(S1, LogPosition(2), TableSwitch::Started { base: time(2) }).await;
+    rig.copy(S1, Base(2), LAST_BATCH, &[("moved", "1"), ("stays", "1")]).await;
+
+    rig.store(batch(S1, After(0), vec![(1, vec![delete(1, "moved")])])).await;
+    let at_second = vec![(1, vec![put(1, "moved", "2")]), (2, vec![delete(2, "moved")])];
+    rig.store(batch(S2, After(0), at_second)).await;
+    rig.commit(LogPosition(3), vec![branch(S1, 1), branch(S2, 1), branch(S2, 2)]).await;
+    rig.switch(S1, LogPosition(4), TableSwitch::Visible { base: time(2), time: time(31) }).await;
+    assert_eq!(rig.rows(LogPosition(4), LATEST).await, pairs(&[("stays", "1")]));
+}
+
 /// A row moves between servers in one transaction, which the destination's copy includes. The row
 /// keeps its copied contents, whether or not the copy's last batch has arrived by then.
 pub async fn a_copy_keeps_rows_that_moved_here_in_a_transaction_that_it_has(rig: Rig) {

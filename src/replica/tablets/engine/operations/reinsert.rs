@@ -62,6 +62,19 @@ impl<S: Store> TabletState<S> {
         let lookup = self.lookup();
         let part = (table, stream);
         let view = lookup.view(part);
+
+        // The lookup would skip the stream's own delete at this time. Transactions that are decided
+        // together share a time, so one of them may have deleted the row for good.
+        let version_key = keys::version(table, key, time, stream);
+        if let Some(value) = self.store.get(Space::Versions, &version_key)? {
+            let own: StoredVersion<'_> = decode("a version", value.as_ref())?;
+            let is_superseded =
+                view == LookupView::Copy && lookup.is_in_copy(part, (time, own.xid));
+            if own.row.is_none() && !is_superseded {
+                return Ok(None);
+            }
+        }
+
         let Some(EarlierRow { row, xid, .. }) = lookup.newest_write(view, time, None, part, key)?
         else {
             return Ok(None);
@@ -72,7 +85,7 @@ impl<S: Store> TabletState<S> {
         // for that copy and does not apply.
         let xid = if view == LookupView::Copy { xid } else { 0 };
         let version = StoredVersion { position, row: Some(Raw(&row)), xid };
-        step.batch.put(Space::Versions, keys::version(table, key, time, stream), encode(&version)?);
+        step.batch.put(Space::Versions, version_key, encode(&version)?);
         self.gc.count_version();
         Ok(Some(row))
     }
