@@ -263,7 +263,7 @@ async fn busy_servers_are_asked_at_a_bounded_rate() {
         sleep(Duration::from_millis(100)).await;
     }
     site.replica.until_rows("SELECT 1 FROM items HAVING count(*) = 100").await;
-    let rounds = uninvolved.matching("^SELECT pg_catalog.pg_current_wal_flush_lsn..$").await;
+    let rounds = uninvolved.matching("^SELECT pg_catalog.pg_current_wal_flush_lsn.. [|]").await;
     let scans = busy.matching("hashtidextended").await;
     let seconds = started_at.elapsed().as_secs();
     // The lag and the sequences also need a position now and then.
