@@ -139,7 +139,15 @@ pub fn for_bug(bug: Bug, seed: u64) -> RunConfig {
         Bug::CopiedTwice => {
             (&[TableReplaced, TableAdded, ReorderStreams, ManagerDies], Some(Ordered))
         }
-        Bug::JoinVisibleTooEarly => (&[StreamsComeAndGo, SilentServer, ManagerDies], Some(Ordered)),
+        // A server must join while a transaction is half committed. Other faults make joins rare.
+        Bug::JoinVisibleTooEarly => {
+            return RunConfig {
+                only_faults: Some(&[StreamsComeAndGo, ManagerDies, ReorderStreams]),
+                commit_order: Some(Ordered),
+                source_tablets: Some(3),
+                ..drawn
+            };
+        }
         Bug::LeftStreamStays | Bug::JoinWithoutPrepared => {
             (&[StreamsComeAndGo, ReorderStreams, ManagerDies], Some(Ordered))
         }
