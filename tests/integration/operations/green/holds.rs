@@ -6,6 +6,7 @@
 
 use super::setup::Setup;
 use super::site::{Site, until_true};
+use crate::migrations::unreadable::assert_unreadable;
 use serde_json::Value;
 use untorn_support::installation::Variant;
 use untorn_support::legs::{self, Reader};
@@ -227,7 +228,8 @@ async fn an_added_table_appears_from_all_servers_at_once() {
     site.sources[1].execute(BLOCK_COPY).await;
     site.at_sources("ALTER PUBLICATION untorn ADD TABLE gate").await;
     site.until_problem("copy-waits", None).await;
-    assert_eq!(site.replica().execute("SELECT count(*) FROM gate").await, ["0"]);
+    assert_unreadable(site.replica(), "TABLE gate").await;
+    assert_eq!(site.replica().tamper("SELECT count(*) FROM gate").await, ["0"]);
     bank.allow_copy(1).await;
     bank.settle("both parts are copied").await;
 }
