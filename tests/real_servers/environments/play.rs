@@ -226,9 +226,16 @@ impl Run {
         Err(printed(&waited).rsplit("waiting: ").next().unwrap().to_owned())
     }
 
+    /// A first copy with two spellings of a key stays hidden until a later step deletes one.
     fn check_readable(&self) -> Result<(), String> {
-        let is_ready = self.daemon.status().is_some_and(|status| status["ready"] == true);
-        if is_ready { Ok(()) } else { Err("nothing is readable".to_owned()) }
+        let status = self.daemon.status().unwrap_or_default();
+        let mut troubles = status["replication"]["troubles"].as_array().into_iter().flatten();
+        let is_held = troubles.any(|problem| problem["kind"] == "key-overlap");
+        if status["ready"] == true || is_held {
+            Ok(())
+        } else {
+            Err("nothing is readable".to_owned())
+        }
     }
 
     /// Waits until a check passes, and follows each remedy that the status prints at most once.
