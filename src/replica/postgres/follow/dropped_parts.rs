@@ -98,6 +98,8 @@ pub(crate) async fn empty_existing(sql: &mut Sql, tables: &[String]) -> Result<(
 struct Departed {
     /// The table's quoted name.
     name: String,
+    /// Its name in `untorn.displaced_rows`.
+    plain_name: String,
     /// The source servers that have written to it.
     servers: BTreeSet<String>,
 }
@@ -195,7 +197,7 @@ impl DroppedParts {
         let names = tables.values().map(|table| &*table.name).collect();
         let vanished = vanished_tables(&mut session.first().sql, &catalogs, &names).await?;
         let mappings = self.staging.mappings();
-        for (table, Departed { name, servers }) in tables {
+        for (table, Departed { name, servers, .. }) in tables {
             // Find the source servers that still have the table, under any of its names.
             let renamed =
                 mappings.get(&table).into_iter().flat_map(|bound| bound.source_names.values());
@@ -262,7 +264,11 @@ impl DroppedParts {
                 let servers = writers.iter().filter_map(|stream| sources.names.get(stream));
                 departed.insert(
                     table,
-                    Departed { name: quoted(name), servers: servers.cloned().collect() },
+                    Departed {
+                        name: quoted(name),
+                        plain_name: String::clone(name),
+                        servers: servers.cloned().collect(),
+                    },
                 );
             }
         }
@@ -301,6 +307,14 @@ impl DroppedParts {
 
             // Other servers' rows that the deleted rows had displaced can now return.
             replica.restore_all(&info).await?;
+        }
+
+        // No later change could settle a conflict in a table that is not replicated any more.
+        if sources.has_column {
+            let departed = self.departed_tables(session, span).await?;
+            for table in departed.values() {
+                session.first().forget_all_displaced(&table.plain_name).await?;
+            }
         }
         Ok(self.incomplete.refresh_findings(session, &sources).await?)
     }

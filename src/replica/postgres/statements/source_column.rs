@@ -498,6 +498,13 @@ impl ReplicaSession {
         self.run(&delete, &[]).await.map(drop)
     }
 
+    /// Deletes the displaced rows of a table that no server has any more.
+    pub(crate) async fn forget_all_displaced(&mut self, table: &str) -> Result<(), Failure> {
+        self.note_displacement();
+        self.execute("DELETE FROM untorn.displaced_rows WHERE table_name = $1", &[&table]).await?;
+        Ok(())
+    }
+
     /// Returns a problem for each table that lacks a row because it is displaced.
     pub(crate) async fn displaced_problems(
         &mut self,
