@@ -197,6 +197,8 @@ impl Site {
 
         self.daemon.until_green();
         self.check_state(counts).await;
+        // No interruption may leave the table unreadable.
+        self.replica.execute("SELECT FROM accounts LIMIT 1").await;
         writers.shutdown().await;
         let verified = self.daemon.config_command(&["verify"]);
         let report = String::from_utf8_lossy(&verified.stdout);
@@ -204,7 +206,8 @@ impl Site {
     }
 
     async fn check_state(&self, counts: &mut Counts) {
-        let state = self.replica.execute(TOTALS).await.remove(0);
+        // An ordinary query fails during a backfill, but the older columns must stay right.
+        let state = self.replica.tamper(TOTALS).await.remove(0);
         let (rows, totals) = state.split_once('|').unwrap();
         assert_eq!(rows, totals, "{}", self.daemon.log());
         count(counts, "states");
