@@ -236,8 +236,8 @@ async fn a_table_over_two_servers_is_never_torn_whichever_process_is_killed() {
     assert!(verified.status.success(), "{verified:?}");
 
     // The table is copied again, and later truncated, on both servers.
-    first.execute("DELETE FROM notes WHERE id = 1100").await;
-    second.execute("INSERT INTO notes VALUES (-1, 'nobody wrote this', NULL)").await;
+    first.tamper("DELETE FROM notes WHERE id = 1100").await;
+    second.tamper("INSERT INTO notes VALUES (-1, 'nobody wrote this', NULL)").await;
     assert!(!daemon.admin_command(&["verify", "--table", "public.notes"]).status.success());
     let output = daemon.admin_command(&["recopy", "--table", "public.notes"]);
     assert!(output.status.success(), "{output:?}");
