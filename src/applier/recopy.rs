@@ -106,7 +106,10 @@ impl Inspector {
         let Some(tables) = self.query(|log, _| log.abandoned_tables()).await? else {
             return Ok(Err("a source server is still joining or leaving".to_owned()));
         };
-        let reader = self.reader().filter(|_| !tables.is_empty());
+        if tables.is_empty() {
+            return Ok(Ok(()));
+        }
+        let reader = self.reader();
         let Some(replica) = reader.as_ref().and_then(|reader| reader.comparisons()) else {
             return Ok(Ok(()));
         };
@@ -125,7 +128,9 @@ impl Inspector {
         table: Option<&str>,
     ) -> Result<RecopyResult, LeaderError> {
         // Only a PostgreSQL replica is repaired by a rebuild.
-        if let Some(lost) = self.lost_tablet().filter(|_| !self.is_read_directly()) {
+        if let Some(lost) = self.lost_tablet()
+            && !self.is_read_directly()
+        {
             return Ok(Err(format!("a copy cannot repair this: {lost}")));
         }
 

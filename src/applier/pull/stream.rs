@@ -120,7 +120,7 @@ impl<'a> Pull<'a> {
             // A run waits for its turn so that it collects more records. That is useless if it is
             // full, and harmful if a shutdown waits for it.
             let pace_changed = pace.changed();
-            let cycle = pace.cycle().filter(|_| !drain);
+            let cycle = if drain { None } else { pace.cycle() };
             self.turn.follow(cycle, pace.spread(), &mut *self.stream);
             let now = Instant::now();
             if self.turn.is_due(now) || !self.can_accept_event() || !budget.may_pull(*index) {

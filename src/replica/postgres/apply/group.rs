@@ -160,7 +160,7 @@ impl GroupWriter {
         let source_progress = source_progress(&self.sources.current(), group.decisions());
         let advance = Advance::new(owner, progress, to, source_progress);
         // The transaction that ends a hold restricts access after its last group.
-        let follower = self.follower.as_deref().filter(|_| !session.first().is_nested());
+        let follower = if session.first().is_nested() { None } else { self.follower.as_deref() };
         let precaution = follower.map_or(Precaution::None, Follower::precaution);
         let table_count = self.tables.cache().len();
         session.iter_mut().for_each(|session| session.reserve_statements(table_count));

@@ -98,7 +98,7 @@ impl GidPattern {
         match &self.0 {
             None => KNOWN.iter().any(|regex| regex.is_match(gid)) || joint_commit_id(gid).is_some(),
             Some(regex) if regex.as_str() == XA => regex.is_match(gid),
-            // A pattern of one's own may take another part of such a gid, which need not be unique.
+            // A user-defined pattern may extract another substring, which need not be unique.
             Some(_) => Self::default().recognize(gid).is_some_and(|id| id == self.transaction(gid)),
         }
     }

@@ -39,7 +39,10 @@ impl Coordinator {
     /// One without any names removes nothing.
     #[must_use]
     pub fn missing_source(&self, names: &[&str]) -> Option<Problem> {
-        let removable = self.settings.removable.as_ref().filter(|_| !names.is_empty())?;
+        if names.is_empty() {
+            return None;
+        }
+        let removable = self.settings.removable.as_ref()?;
         let mut missing = self.unconfigured(names).into_iter().map(|(_, name)| name);
         let name = missing.find(|name| !removable.contains(name))?;
         let rows = if self.settings.read_directly { "keeps" } else { "deletes" };

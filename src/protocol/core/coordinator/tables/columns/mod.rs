@@ -1,8 +1,8 @@
 //! One table's columns at all servers, and what a reading of one server changes about them.
 //!
 //! A server's column gets its ID when it first appears (`matching`), and keeps it under any name.
-//! The replica's names are derived from the servers' (`naming`). If servers would mean different
-//! columns by one name, `disputes` matches them by name instead, which needs a copy.
+//! The replica's names are derived from the servers' (`naming`). If one name refers to different
+//! columns on different servers, `disputes` treats them as one column, which requires a copy.
 //!
 //! # Example
 //!

@@ -161,9 +161,10 @@ impl CommitState {
     pub(super) fn add_guessed_commit(&mut self, commit: UnprovedCommit) {
         let Some(found) = self.transactions.get_mut(commit.transaction) else { return };
         let Some(Guess::Open { unproved, .. }) = &mut found.guess else { return };
-        let Some(record) = found.commit.as_mut().filter(|_| found.decision.is_none()) else {
+        if found.decision.is_some() {
             return;
-        };
+        }
+        let Some(record) = &mut found.commit else { return };
         *unproved += 1;
         record.discovered = false;
         self.discovery.add_commit(commit);
