@@ -8,6 +8,7 @@ use super::shards::unless_locked;
 use super::survey::open;
 use crate::error::SetupError;
 use crate::limits::INIT_SAMPLED_ROWS;
+use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::default_times::IS_DEFAULT_TIME;
 use untorn_pg_client::{Failure, Sql, Target, quote};
@@ -76,15 +77,14 @@ impl Overlap {
 }
 
 /// A shard's session, with its tables by their names in the configuration.
-struct Shard<'a> {
-    target: &'a Target,
+struct Shard {
     sql: Sql,
     tables: BTreeMap<String, Table>,
 }
 
-impl<'a> Shard<'a> {
+impl Shard {
     async fn open(
-        target: &'a Target,
+        target: &Target,
         rules: &TableRules,
         context: &Context<'_>,
     ) -> Result<Self, Failure> {
@@ -106,7 +106,7 @@ impl<'a> Shard<'a> {
             };
             tables.insert(replicated, table);
         }
-        Ok(Self { target, sql, tables })
+        Ok(Self { sql, tables })
     }
 
     /// Reads a table's first rows. Only these `columns` are compared.
@@ -165,10 +165,10 @@ pub(super) async fn compare(
         columns.retain(|column| tables.iter().all(|table| table.columns.contains(column)));
         let times = BTreeSet::from_iter(tables.iter().flat_map(|it| it.default_times.clone()));
 
+        // The shards are read at the same time, because each table costs round trips.
+        let reads = shards.iter_mut().map(|shard| shard.read(&name, &columns, &times));
         let mut samples = Vec::new();
-        for shard in &mut shards {
-            let target = shard.target;
-            let rows = shard.read(&name, &columns, &times).await;
+        for (target, rows) in group.iter().zip(join_all(reads).await) {
             let rows = rows.map_err(|failure| SetupError::at(target, failure.message))?;
             samples.push(Sample { is_new: is_new(target), rows });
         }
