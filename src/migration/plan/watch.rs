@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use untorn_capture::excluded_columns::Known;
 use untorn_core::timeline;
-use untorn_pg_client::catalog_changes::{Observation, WAL};
+use untorn_pg_client::catalog_changes::{Observation, Summary, WAL};
 use untorn_pg_client::pipelined::try_join;
 use untorn_pg_client::{Failure, Sql, Target, quote};
 
@@ -186,11 +186,10 @@ impl Watch {
         }
     }
 
-    /// Supplies an earlier process's description, which is used if the catalog has not changed
-    /// since.
-    pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
+    /// Supplies an earlier process's description, so that only later changes are described.
+    pub fn offer(&mut self, catalog: &Arc<Catalog>, summary: &Summary) {
         let original = catalog.origin().map_or(catalog, |origin| &origin.original);
-        self.describer.offer(original, total);
+        self.describer.offer(original, summary);
     }
 
     /// Returns the last result of [`Self::read`] with its place in the WAL.
@@ -203,7 +202,7 @@ impl Watch {
             position: observation.wal_end,
             wal_end: observation.wal_end,
             has_notes: observation.has_notes,
-            details: observation.fingerprints.total(),
+            details: observation.fingerprints.summary().cloned(),
         }))
     }
 

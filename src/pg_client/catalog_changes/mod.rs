@@ -9,9 +9,11 @@
 //! object has changed.
 
 mod commits;
+mod summary;
 mod watcher;
 
 pub use commits::{Commits, TRANSACTION, ignore_commit};
+pub use summary::Summary;
 pub use watcher::{Observation, Watcher};
 
 use crate::{Failure, Sql};
@@ -82,8 +84,8 @@ struct Entry {
 /// The state of a catalog at one reading.
 #[derive(Clone, Default)]
 pub struct Fingerprints {
-    /// The sum of all hashes, or `None` before the first reading.
-    total: Option<i64>,
+    /// `None` before the first reading.
+    summary: Option<Summary>,
     /// Sorted by OID.
     entries: Arc<[Entry]>,
 }
@@ -112,25 +114,47 @@ impl Fingerprints {
     /// Describe the objects in the same snapshot. Otherwise the description may include a
     /// short-lived object that no fingerprints show, and whose removal is never noticed.
     pub async fn changes(&self, sql: &Sql) -> Result<Option<Changes>, Failure> {
-        let known = self.total.unwrap_or(i64::MIN);
+        let known = self.total().unwrap_or(i64::MIN);
         let rows = sql.query_cached(FINGERPRINTS, &[&known]).await?;
         let row = rows.first().ok_or_else(|| Failure::connection("the catalog is empty"))?;
         Ok(Self::from_row(row)?.and_then(|newer| self.changes_until(&newer)))
     }
 
-    /// Identifies the whole catalog, also for another process. `None` before the first reading.
+    /// Identifies the whole catalog. `None` before the first reading.
     #[must_use]
     pub fn total(&self) -> Option<i64> {
-        self.total
+        self.summary().map(|summary| summary.total)
+    }
+
+    /// Returns what a later process needs for [`Self::changes_since`].
+    #[must_use]
+    pub fn summary(&self) -> Option<&Summary> {
+        self.summary.as_ref()
+    }
+
+    /// Returns what may have changed since an earlier process has read the catalog, if anything
+    /// has. `known` are the objects that it has described, which may have been dropped since.
+    #[must_use]
+    pub fn changes_since(
+        &self,
+        earlier: &Summary,
+        known: impl Iterator<Item = u32>,
+    ) -> Option<Changes> {
+        let summary = self.summary().filter(|summary| *summary != earlier)?;
+        let oids = self.entries.iter().map(|entry| entry.oid).chain(known);
+        Some(Changes {
+            fingerprints: self.clone(),
+            changed: Some(summary.differing(earlier, oids)),
+        })
     }
 
     /// Returns what differs in a later reading, if anything does.
     #[must_use]
     pub fn changes_until(&self, newer: &Self) -> Option<Changes> {
-        if self.total == newer.total {
+        if self.total() == newer.total() {
             return None;
         }
-        let changed = self.total.map(|_| different(&self.entries, &newer.entries));
+        let changed = self.total().map(|_| different(&self.entries, &newer.entries));
         Some(Changes { fingerprints: newer.clone(), changed })
     }
 
@@ -144,7 +168,11 @@ impl Fingerprints {
         };
         let mut entries: Vec<Entry> = bytes.as_chunks().0.iter().map(entry).collect();
         entries.sort_unstable_by_key(|entry| entry.oid);
-        Ok(Some(Self { total: Some(row.try_get("total")?), entries: entries.into() }))
+        Ok(Some(Self::new(row.try_get("total")?, entries)))
+    }
+
+    fn new(total: i64, entries: Vec<Entry>) -> Self {
+        Self { summary: Some(Summary::new(total, &entries)), entries: entries.into() }
     }
 }
 
@@ -239,5 +267,34 @@ mod tests {
         assert_eq!(different(&old, &new), [9, 10, 11, 13, u32::MAX]);
         assert_eq!(different(&new, &old), [9, 10, 11, 13, u32::MAX]);
         assert!(different(&old, &old).is_empty());
+    }
+
+    /// Returns the fingerprints of 12,000 objects, after `change` has been applied to them.
+    fn large_catalog(change: impl FnOnce(&mut Vec<Entry>)) -> Fingerprints {
+        let oids = (0..=ROLES).chain(20_000..32_000);
+        let mut entries: Vec<_> = oids.map(|oid| Entry { oid, hash: oid + 1 }).collect();
+        change(&mut entries);
+        Fingerprints::new(entries.iter().map(|entry| i64::from(entry.hash)).sum(), entries)
+    }
+
+    #[test]
+    fn a_summary_finds_every_change_and_few_other_objects() {
+        let old = large_catalog(|_| {});
+        let earlier = old.summary().unwrap();
+        let known = || old.entries.iter().map(|entry| entry.oid);
+        assert!(old.changes_since(earlier, known()).is_none());
+
+        let new = large_catalog(|entries| {
+            entries.retain(|entry| entry.oid != 25_000);
+            entries[100].hash += 1;
+            entries.push(Entry { oid: 40_000, hash: 5 });
+        });
+        let changes = new.changes_since(earlier, known()).unwrap();
+        assert!(different(&old.entries, &new.entries).iter().all(|oid| changes.has(*oid)));
+        assert!(!(0..=ROLES).any(|entry| changes.has(entry)));
+        assert!(changes.changed.unwrap().len() < 400);
+
+        let new = large_catalog(|entries| entries[ROLES as usize].hash += 1);
+        assert_eq!(new.changes_since(earlier, known()).unwrap().changed.unwrap(), [ROLES]);
     }
 }

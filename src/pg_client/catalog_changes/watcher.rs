@@ -98,7 +98,7 @@ impl Watcher {
         let begin = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ;
              SET LOCAL untorn.known_total = '{}'; SET LOCAL untorn.known_commits = {}",
-            known.total.unwrap_or(i64::MIN),
+            known.total().unwrap_or(i64::MIN),
             literal(last.as_ref().map_or("", |last| &last.commits)),
         );
         let result = try_join(sql.shared_text(&begin), sql.query_cached(query, &[])).await;

@@ -116,7 +116,7 @@ impl Publication for PostgresSource {
         }
         let publication_watch::Publication { tables, rules, has_notes, version } = publication;
         self.reports.reporter().read =
-            has_notes.then(|| ReadTables { version, tables: Arc::clone(&tables) });
+            version.map(|version| ReadTables { version, tables: Arc::clone(&tables) });
 
         // The watch returns the same `Arc` while the catalog is unchanged.
         let before = self.last_read.lock().replace(Arc::clone(&tables));

@@ -52,14 +52,23 @@ async fn a_description_that_follows_the_changes_equals_a_new_one() {
     for change in [
         ordinary,
         rest,
+        "CREATE TABLE brief (id serial PRIMARY KEY); CREATE VIEW of_brief AS TABLE brief",
+        "ALTER TABLE brief RENAME id TO number",
+        "DROP TABLE brief CASCADE",
         "CREATE ROLE later; ALTER TABLE keyed OWNER TO later",
         "ALTER ROLE app RENAME TO renamed",
         "ALTER ROLE renamed RENAME TO gone; ALTER ROLE later RENAME TO renamed; \
          ALTER ROLE gone RENAME TO later",
         "DROP OWNED BY later CASCADE; DROP ROLE later",
     ] {
+        let stored = following.reading().unwrap();
+        let mut restarted = new_watch();
+        restarted.offer(&stored.definitions, stored.details.as_ref().unwrap());
+
         server.execute(change).await;
-        assert_eq!(following.read().await.unwrap(), new_watch().read().await.unwrap(), "{change}");
+        let expected = new_watch().read().await.unwrap();
+        assert_eq!(following.read().await.unwrap(), expected, "{change}");
+        assert_eq!(restarted.read().await.unwrap(), expected, "after a restart: {change}");
     }
 }
 

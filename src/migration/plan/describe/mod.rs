@@ -25,7 +25,7 @@ use std::sync::{Arc, LazyLock};
 use tokio_postgres::Row;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, Type};
-use untorn_pg_client::catalog_changes::{Changes, Fingerprints, Observation};
+use untorn_pg_client::catalog_changes::{Changes, Fingerprints, Observation, Summary};
 use untorn_pg_client::lock_guard::GuardedName;
 use untorn_pg_client::pipelined::try_join;
 use untorn_pg_client::{Failure, Sql, Target, literal};
@@ -72,8 +72,8 @@ pub struct Describer {
     /// committed after the watcher's snapshot.
     earlier: [Arc<Catalog>; 2],
     focus: Option<Focus>,
-    /// Before the first reading: the total of the fingerprints for which `catalog` is valid.
-    offered_total: Option<i64>,
+    /// Before the first reading: the state of the server's catalog that `scanned` describes.
+    offered: Option<Summary>,
 }
 
 impl Describer {
@@ -157,25 +157,25 @@ impl Describer {
         }
     }
 
-    /// Supplies an earlier process's description. It is used if the first reading finds the same
-    /// fingerprints.
-    pub fn offer(&mut self, catalog: &Arc<Catalog>, total: i64) {
+    /// Supplies an earlier process's description. [`Self::catch_up`] then describes only what
+    /// has changed since.
+    pub fn offer(&mut self, catalog: &Arc<Catalog>, summary: &Summary) {
         if self.fingerprints.total().is_none() {
             self.catalog = Arc::clone(catalog);
             self.scanned = Arc::clone(catalog);
-            self.offered_total = Some(total);
+            self.offered = Some(summary.clone());
         }
     }
 
     /// Returns what a later process can [offer](Self::offer), unless a definition could not be
     /// read.
     #[must_use]
-    pub fn complete(&self) -> Option<(Arc<Catalog>, i64)> {
+    pub fn complete(&self) -> Option<(Arc<Catalog>, Summary)> {
         if !self.locked.is_empty() {
             return None;
         }
-        let total = self.fingerprints.total()?;
-        Some((Arc::clone(&self.scanned), total))
+        let summary = self.fingerprints.summary()?;
+        Some((Arc::clone(&self.scanned), summary.clone()))
     }
 
     /// Whether the last description is that of the observed catalog.
@@ -187,7 +187,7 @@ impl Describer {
     /// Whether the [offered](Self::offer) description is valid for this observation.
     #[must_use]
     pub fn has_offer_for(&self, observation: &Observation) -> bool {
-        self.offered_total.is_some() && self.offered_total == observation.fingerprints.total()
+        self.offered.is_some() && self.offered.as_ref() == observation.fingerprints.summary()
     }
 
     /// Describes what has changed, in the observation's transaction at `target`.
@@ -197,15 +197,17 @@ impl Describer {
         target: &Target,
         observation: &Observation,
     ) -> Result<(), Failure> {
-        let Some(changes) = self.fingerprints.changes_until(&observation.fingerprints) else {
+        let observed = &observation.fingerprints;
+        let changes = match self.offered.take() {
+            Some(earlier) => {
+                observed.changes_since(&earlier, self.scanned.units().map(|(id, _)| id.oid))
+            }
+            None => self.fingerprints.changes_until(observed),
+        };
+        let Some(changes) = changes else {
+            self.fingerprints = observed.clone();
             return Ok(());
         };
-
-        // The offered description is still valid, so nothing has to be read.
-        if self.offered_total.take() == changes.fingerprints.total() {
-            self.fingerprints = changes.fingerprints;
-            return Ok(());
-        }
 
         // Describing a view locks its tables until the statement ends. The lock timeout is below
         // the default `deadlock_timeout`, so this session is canceled before a migration can become
@@ -237,6 +239,7 @@ impl Describer {
         self.scanned = Arc::clone(&self.catalog);
         self.locked = locked;
         self.fingerprints = changes.fingerprints;
+        self.offered = None;
         Ok(())
     }
 

@@ -232,11 +232,11 @@ impl SourceSchema {
         let catalog = if self.is_used_ahead { None } else { self.catalog() };
         let equal =
             self.last_read.as_ref().filter(|read| Some(&read.definitions) == catalog.as_ref());
-        let total = equal.and_then(|read| read.details);
+        let summary = equal.and_then(|read| read.details.clone());
         self.past.push(Milestone {
             place: self.timeline.place().without_reading(),
             catalog,
-            total,
+            summary,
         });
     }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use untorn_capture::triggers::DEFINITIONS_FORMAT;
 use untorn_core::timeline::{Definitions, Note};
+use untorn_pg_client::catalog_changes::Summary;
 
 /// The objects in a note, each preceded by the OID of its unit.
 pub struct NotedObjects(pub(super) Vec<(u32, Id, Object)>);
@@ -47,8 +48,7 @@ impl Catalog {
 
 impl Definitions for Catalog {
     type Noted = NotedObjects;
-    /// The total of the catalog's fingerprints.
-    type Details = Option<i64>;
+    type Details = Option<Summary>;
     const NOTED_MAX: usize = 100_000;
 
     fn after(self: &Arc<Self>, notes: &[Note<NotedObjects>]) -> Option<Arc<Self>> {

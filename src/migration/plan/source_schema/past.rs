@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use untorn_core::timeline::Place;
+use untorn_pg_client::catalog_changes::Summary;
 
 /// How many schemas are kept of transactions that the stream may repeat.
 const MILESTONES_MAX: usize = 256;
@@ -21,9 +22,9 @@ pub(super) struct Milestone<C> {
     /// The schema, if it is known.
     pub(super) catalog: Option<C>,
 
-    /// The total of the fingerprints of a reading that showed the same schema.
+    /// The fingerprints of a reading that showed the same schema.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) total: Option<i64>,
+    pub(super) summary: Option<Summary>,
 }
 
 /// The schemas at the positions from which a stream may resume. `C` is a catalog, or a reference to
@@ -44,19 +45,18 @@ impl<C> Past<C> {
     /// Converts each catalog, for example to its stored form. A schema for which `replace` returns
     /// `None` becomes unknown.
     pub fn map<D>(&self, mut replace: impl FnMut(&C) -> Option<D>) -> Past<D> {
-        let convert = |Milestone { place, catalog, total }: &Milestone<C>| Milestone {
+        let convert = |Milestone { place, catalog, summary }: &Milestone<C>| Milestone {
             place: place.clone(),
             catalog: catalog.as_ref().and_then(&mut replace),
-            total: *total,
+            summary: summary.clone(),
         };
         Past { milestones: self.milestones.iter().map(convert).collect(), used_at: self.used_at }
     }
 
-    /// Returns the last schema, if a reading has shown it, with the total of that reading's
-    /// fingerprints.
-    pub fn last_read(&self) -> Option<(&C, i64)> {
+    /// Returns the last schema, if a reading has shown it, with that reading's fingerprints.
+    pub fn last_read(&self) -> Option<(&C, &Summary)> {
         let last = self.last()?;
-        last.catalog.as_ref().zip(last.total)
+        last.catalog.as_ref().zip(last.summary.as_ref())
     }
 
     pub(super) fn last(&self) -> Option<&Milestone<C>> {

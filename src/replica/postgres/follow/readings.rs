@@ -133,11 +133,11 @@ impl Follower {
         round: &ReadingRound,
     ) -> Result<Result<ReadSchema, Failure>, Elapsed> {
         let mut watch = self.sources[source].lock().await;
-        // A stored reading saves describing a catalog that has not changed since.
+        // A stored reading saves describing the objects that have not changed since.
         if let Some(schema) = self.machine().notes.schema(watch.target.name())
-            && let Some((catalog, total)) = schema.past().last_read()
+            && let Some((catalog, summary)) = schema.past().last_read()
         {
-            watch.offer(catalog, total);
+            watch.offer(catalog, summary);
         }
 
         let read = async {

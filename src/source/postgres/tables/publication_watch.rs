@@ -14,7 +14,7 @@ use super::described::{Described, Tables};
 use super::hazards::Hazards;
 use super::new_tables::{Rules, read_rules};
 use super::published::{self, NameClash, PublishedRelation};
-use super::reporter::ReadTables;
+use super::reporter::{ReadTables, Version};
 use super::rules::TableRules;
 use super::{shards, type_parts};
 use crate::limits::CACHED_PLAN_OBJECTS_MAX;
@@ -35,8 +35,9 @@ pub struct Publication {
     pub rules: Arc<Rules>,
     /// Whether notes that nobody can forge announce every change of the tables.
     pub has_notes: bool,
-    /// See [`ReadTables::version`].
-    pub version: String,
+    /// What a later process needs to continue from these tables. `None` without notes, which keep
+    /// the stored tables current.
+    pub version: Option<Version>,
 }
 
 /// One poll of a publication.
@@ -97,8 +98,8 @@ impl OpenWriters {
 struct CachedPublication {
     /// The fingerprint of the server's [`Activity`]. While it is the same, nothing has changed.
     wal: String,
-    /// See [`ReadTables::version`].
-    version: String,
+    /// See [`Version::selection`].
+    selection: String,
     /// The state of the catalog. Comparing it with a later one finds the changed objects.
     fingerprints: Fingerprints,
     /// The fingerprint of Citus's shard placements. Empty unless the server has Citus.
@@ -125,15 +126,15 @@ impl CachedPublication {
         if let Some(clash) = &self.name_clash {
             return Err(PublicationError::NameClash(clash.clone()));
         }
+        // No note says that a shard has moved, or that an object which a value names was renamed.
+        let has_notes =
+            self.are_notes_reliable && self.placements.is_empty() && self.names.is_empty();
+        let catalog = if has_notes { self.fingerprints.summary().cloned() } else { None };
         Ok(Publication {
             tables: Arc::clone(&self.tables),
             rules: Arc::clone(&self.rules),
-            version: self.version.clone(),
-            // No note says that a shard has moved, or that an object which a value names was
-            // renamed.
-            has_notes: self.are_notes_reliable
-                && self.placements.is_empty()
-                && self.names.is_empty(),
+            has_notes,
+            version: catalog.map(|catalog| Version { selection: self.selection.clone(), catalog }),
         })
     }
 
@@ -167,14 +168,26 @@ impl CachedPublication {
         if is_distributed || !placements.is_empty() || !self.names.is_empty() {
             return Ok(Outdated::Everything);
         }
-        let Some(changes) = changes else { return Ok(Outdated::Tables(oids)) };
+        Outdated::after(sql, &self.tables, changes, oids).await
+    }
+}
+
+impl Outdated {
+    /// Adds the tables that these changes of the catalog affect to `oids`.
+    async fn after(
+        sql: &Sql,
+        tables: &Tables,
+        changes: Option<&Changes>,
+        mut oids: Vec<u32>,
+    ) -> Result<Self, Failure> {
+        let Some(changes) = changes else { return Ok(Self::Tables(oids)) };
         if changes.has_publications() {
-            return Ok(Outdated::Everything);
+            return Ok(Self::Everything);
         }
-        let Some(affected) = changes.affected(sql).await? else { return Ok(Outdated::Everything) };
+        let Some(affected) = changes.affected(sql).await? else { return Ok(Self::Everything) };
         oids.extend(affected);
 
-        for table in self.tables.iter() {
+        for table in tables.iter() {
             // The catalog has no trace of a dropped partition in its parent.
             let may_have_lost_partition = table.relation.partitioned;
             // The number of renamed labels is counted for all enums together.
@@ -183,7 +196,7 @@ impl CachedPublication {
                 oids.push(table.relation.relation.id);
             }
         }
-        Ok(Outdated::Tables(oids))
+        Ok(Self::Tables(oids))
     }
 }
 
@@ -248,8 +261,7 @@ impl PublicationWatch {
     /// Returns the publication, and describes only the tables whose cached entries are outdated.
     ///
     /// `has_news` says that the catalog has probably changed, which skips the check for an idle
-    /// server. If nothing is cached, the `stored` tables of an earlier process are used, provided
-    /// that the catalog has not changed since.
+    /// server. If nothing is cached, it continues from the `stored` tables of an earlier process.
     pub async fn read(
         &self,
         sql: &Sql,
@@ -288,11 +300,10 @@ impl PublicationWatch {
         let wal = observation.activity.clone();
         let seen = observation.snapshot.clone();
         let are_notes_reliable = observation.has_notes;
-        let mut version =
-            format!("{} {publication}", observation.fingerprints.total().unwrap_or_default());
+        let mut selection = publication.to_owned();
         // Stored entries have the effects of the rules with which they were read.
         if rules.excluded_columns.is_some() || !rules.schemas.is_identity() {
-            version += &format!(" {:?} {:?}", rules.excluded_columns, rules.schemas);
+            selection += &format!(" {:?} {:?}", rules.excluded_columns, rules.schemas);
         }
 
         // Choose the tables to start from, and find out which of them are outdated.
@@ -301,10 +312,16 @@ impl PublicationWatch {
                 found.outdated(sql, changes.as_ref(), &placements, admitted).await?,
                 Arc::clone(&found.tables),
             ),
-            (None, Some(stored)) if stored.version == version && placements.is_empty() => {
+            (None, Some(stored))
+                if stored.version.selection == selection && placements.is_empty() =>
+            {
+                let ReadTables { version, tables } = stored;
+                let known = tables.iter().map(|table| table.entry.oid);
+                let changes = observation.fingerprints.changes_since(&version.catalog, known);
                 // These entries also depend on the transactions that are running.
-                let tables = stored.tables.iter().filter(|table| table.next_xid().is_some());
-                (Outdated::Tables(tables.map(|table| table.entry.oid).collect()), stored.tables)
+                let running = tables.iter().filter(|table| table.next_xid().is_some());
+                let oids = running.map(|table| table.entry.oid).collect();
+                (Outdated::after(sql, &tables, changes.as_ref(), oids).await?, tables)
             }
             (None, _) => (Outdated::Everything, Arc::default()),
         };
@@ -363,7 +380,7 @@ impl PublicationWatch {
 
         let found = last.insert(CachedPublication {
             wal,
-            version,
+            selection,
             fingerprints: observation.fingerprints.clone(),
             placements,
             names,

@@ -1,8 +1,8 @@
 //! Saves the description of the replica's schema in the staging store, so that a restart need not
-//! describe an unchanged schema again.
+//! describe unchanged objects again.
 //!
-//! The description is only a cache. It is used only if the catalog still has the same fingerprints,
-//! so it does not matter which process has saved it.
+//! The description is only a cache. It is compared with the catalog's fingerprints before it is
+//! used, so it does not matter which process has saved it.
 
 use super::format::{ALL, Format, decode, encode};
 use crate::follow::Follower;
@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use untorn_api::tablet::TabletError;
 use untorn_api::tablet::schema::RecordKind;
+use untorn_pg_client::catalog_changes::Summary;
 use untorn_schema::Catalog;
 use untorn_store::staging::{RecordChanges, Staging};
 
@@ -25,16 +26,16 @@ struct Header {
     /// untorn's role at the replica. The description depends on it, because this role's objects are
     /// described as having no owner.
     role: String,
-    /// The combined fingerprint of the catalog that was described.
-    total: i64,
+    /// The fingerprints of the catalog that was described.
+    summary: Summary,
 }
 
 /// The description that the staging store contains.
 #[derive(Default)]
 pub(in crate::follow) struct StoredDescription {
     catalog: Arc<Catalog>,
-    /// The catalog's combined fingerprint, or `None` if nothing is stored.
-    total: Option<i64>,
+    /// `None` if nothing is stored.
+    summary: Option<Summary>,
 }
 
 impl StoredDescription {
@@ -48,7 +49,7 @@ impl StoredDescription {
         for (&oid, record) in records.range(..HEADER_ID) {
             catalog.set(oid.try_into().ok()?, Some(decode(record)?));
         }
-        Some(Self { catalog: Arc::new(catalog), total: Some(header.total) })
+        Some(Self { catalog: Arc::new(catalog), summary: Some(header.summary) })
     }
 }
 
@@ -73,24 +74,24 @@ impl Follower {
         if let Some(schema) =
             catalogs.lock().await.first_mut().and_then(|watch| watch.schema.as_mut())
         {
-            if let Some(total) = stored.total {
-                schema.describer.offer(&stored.catalog, total);
+            if let Some(summary) = &stored.summary {
+                schema.describer.offer(&stored.catalog, summary);
             }
             described = schema.describer.complete();
         }
 
-        if let Some((catalog, total)) = described
-            && stored.total != Some(total)
+        if let Some((catalog, summary)) = described
+            && stored.summary.as_ref() != Some(&summary)
         {
             // Write only the units that have changed.
             let mut changes = RecordChanges::default();
             for (oid, unit) in catalog.changes_since(&stored.catalog) {
                 changes.set(ALL, RecordKind::ReplicaUnit, oid.into(), unit.as_ref().map(encode));
             }
-            let header = Header { format: Format::current(), role: role.to_owned(), total };
+            let header = Header { format: Format::current(), role: role.to_owned(), summary };
             changes.set(ALL, RecordKind::ReplicaUnit, HEADER_ID, Some(encode(&header)));
             staging.save_records(changes).await?;
-            stored = StoredDescription { catalog, total: Some(total) };
+            stored = StoredDescription { catalog, summary: Some(header.summary) };
         }
         *slot = Some(stored);
         Ok(())

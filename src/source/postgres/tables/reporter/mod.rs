@@ -19,7 +19,7 @@ use std::sync::Arc;
 use untorn_core::record::XidSnapshot;
 use untorn_core::timeline::{Place, Timeline, Transaction};
 
-pub use records::{ReadTables, Saved};
+pub use records::{ReadTables, Saved, Version};
 
 /// How many names of dropped tables are remembered. The server is asked about the others.
 const DROPPED_MAX: usize = 10_000;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use untorn_api::source::publication::RecordChanges;
 use untorn_capture::triggers::ENTRIES_FORMAT;
 use untorn_core::timeline::Place;
+use untorn_pg_client::catalog_changes::Summary;
 
 /// The key of the [`Header`]. The others are the tables' OIDs.
 const HEADER: u64 = u64::MAX;
@@ -26,16 +27,23 @@ struct Header {
     format: String,
     server: String,
     place: Place,
-    /// See [`ReadTables::version`]. `None` unless a reading has shown the same tables.
+    /// `None` unless a reading has shown the same tables.
     #[serde(default)]
-    version: Option<String>,
+    read_at: Option<Version>,
+}
+
+/// Everything that the tables of a reading depend on.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Version {
+    /// The publication's name, and the rules that affect the entries.
+    pub selection: String,
+    pub catalog: Summary,
 }
 
 /// The tables that a reading of the catalog has shown.
 #[derive(Clone)]
 pub struct ReadTables {
-    /// Identifies the publication and the state of the catalog.
-    pub version: String,
+    pub version: Version,
     pub tables: Arc<Tables>,
 }
 
@@ -47,7 +55,7 @@ pub struct Saved {
     tables: Arc<Tables>,
     /// The keys of records that could not be used.
     others: BTreeSet<u64>,
-    version: Option<String>,
+    version: Option<Version>,
 }
 
 impl Saved {
@@ -110,7 +118,7 @@ impl Reporter {
 
         // If the records are unusable, the next save needs their keys to delete them.
         self.saved = Saved { others: records.keys().copied().collect(), ..Saved::default() };
-        let (Header { server, place, version, .. }, tables) = parse(records, rules)?;
+        let (Header { server, place, read_at: version, .. }, tables) = parse(records, rules)?;
         self.follow_server(&server);
         self.add_unreported(place.end);
         self.timeline.restore(Some(Arc::clone(&tables)), place);
@@ -132,7 +140,7 @@ impl Reporter {
     }
 
     /// Returns the version of the catalog that has the current tables, if a reading has shown one.
-    fn version(&self) -> Option<String> {
+    fn version(&self) -> Option<Version> {
         let read = self.read.as_ref()?;
         self.current()?.has_same_entries(&read.tables).then(|| read.version.clone())
     }
@@ -154,7 +162,7 @@ impl Reporter {
             format: ENTRIES_FORMAT.to_owned(),
             server: self.server.clone(),
             place: self.timeline.place(),
-            version: version.clone(),
+            read_at: version.clone(),
         };
         changes.push((HEADER, to_record(&header)));
         let saved = Saved {
