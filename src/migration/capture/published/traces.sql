@@ -6,17 +6,26 @@ SELECT pg_catalog.json_build_object(
     'schema', (SELECT pg_catalog.min(d.xmin::text)::int8 FROM pg_catalog.pg_depend d
         WHERE d.classid = 'pg_catalog.pg_class'::regclass AND d.objid = c.oid AND d.objsubid = 0
             AND d.refclassid::int8 = 'pg_catalog.pg_namespace'::regclass::int8),
+    -- TRUNCATE resets the row count, and gives consecutive numbers to the files of the table and an index.
+    -- A rewrite uses the numbers in between for the types of its temporary table.
     'storage', CASE WHEN c.relkind = 'r' AND r.oid IS NULL THEN pg_catalog.json_build_object(
-        'toast', c.reltoastrelid::int8, 'file', c.relfilenode::int8, 'is_counted', c.reltuples >= 0) END,
-    -- A partition that was attached by a later transaction than the one that created it may already
-    -- have had rows.
+        'toast', c.reltoastrelid::int8, 'file', c.relfilenode::int8,
+        'is_counted', c.reltuples >= 0 OR c.reltoastrelid = 0 AND c.relfilenode <> c.oid
+            AND c.relfilenode::int8 + 1 <> ALL (ARRAY(
+                SELECT (SELECT f.relfilenode::int8 FROM pg_catalog.pg_class f WHERE f.oid = x.indexrelid)
+                FROM pg_catalog.pg_index x WHERE x.indrelid = c.oid))) END,
+    -- A partition's token has its file, because neither its TRUNCATE nor its time as UNLOGGED is sent.
+    -- It may already have had rows, unless the command that created it has also attached it.
     'partitions', CASE WHEN c.relkind = 'p' THEN (
         WITH RECURSIVE tree (part, attached) AS (
             SELECT inhrelid, xmin FROM pg_catalog.pg_inherits WHERE inhparent = c.oid
             UNION ALL SELECT i.inhrelid, i.xmin FROM tree JOIN pg_catalog.pg_inherits i ON i.inhparent = part)
         SELECT coalesce(pg_catalog.json_object_agg(
-            part || '-' || attached || '-' || p.reltoastrelid || p.relpersistence::text, CASE
-                WHEN a.xmin = attached THEN false
+            part || '-' || attached || '-' || p.reltoastrelid || p.relpersistence::text
+                || CASE WHEN p.relfilenode IN (0, part) THEN '' ELSE p.relfilenode::text END,
+            CASE
+                WHEN a.xmin = attached AND EXISTS (SELECT FROM pg_catalog.pg_attribute h
+                    WHERE h.attrelid = part AND h.attinhcount > 0 AND h.xmin = a.xmin AND h.cmin = a.cmin) THEN false
                 WHEN p.relkind = 'r' AND pg_catalog.pg_relation_size(part) = 0 THEN false
                 ELSE true END ORDER BY part), '{}')
         FROM tree JOIN pg_catalog.pg_class p ON p.oid = part

@@ -71,6 +71,24 @@ async fn while_untorn_is_stopped(variant: Variant) {
     }
 }
 
+/// Without event triggers, a TOAST table and a row count, the catalog looks as after `TRUNCATE`.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_is_emptied_or_has_no_index_while_it_is_unlogged() {
+    let site = running_site(Variant::Manual).await;
+    site.everywhere("CREATE TABLE shop.counts (n int)").await;
+    site.green("a table without an index").await;
+    for (table, change) in [
+        ("shop.stock", "DELETE FROM shop.stock"),
+        ("shop.counts", "INSERT INTO shop.counts VALUES (1)"),
+    ] {
+        site.at_source(&format!(
+            "BEGIN; ALTER TABLE {table} SET UNLOGGED; {change}; ALTER TABLE {table} SET LOGGED; COMMIT"
+        ))
+        .await;
+        site.green(change).await;
+    }
+}
+
 on_both_replicas!(partitions_come_and_go_under_a_published_root);
 async fn partitions_come_and_go_under_a_published_root(variant: Variant) {
     let mut site = Site::uncached(Setup::new(variant)).await;
@@ -86,9 +104,15 @@ async fn partitions_come_and_go_under_a_published_root(variant: Variant) {
     site.start();
     site.green("the first copy").await;
 
-    for sql in
-        ["ALTER TABLE events ATTACH PARTITION events_3 FOR VALUES IN (3)", "DROP TABLE events_1"]
-    {
+    for sql in [
+        "ALTER TABLE events ATTACH PARTITION events_3 FOR VALUES IN (3)",
+        "DROP TABLE events_1",
+        "TRUNCATE events_3",
+        "BEGIN; ALTER TABLE events_3 SET UNLOGGED; INSERT INTO events VALUES (3);
+         ALTER TABLE events_3 SET LOGGED; COMMIT",
+        "BEGIN; CREATE TABLE events_4 (id int PRIMARY KEY); INSERT INTO events_4 VALUES (4);
+         ALTER TABLE events ATTACH PARTITION events_4 FOR VALUES IN (4); COMMIT",
+    ] {
         site.at_source(sql).await;
         site.green(sql).await;
     }

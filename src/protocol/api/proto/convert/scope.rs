@@ -49,8 +49,9 @@ fn trace_values(traces: &Traces) -> [(&'static str, Option<String>); 12] {
     };
     let partition =
         |(token, has_rows): (&String, &bool)| token.clone() + if *has_rows { "+" } else { "" };
-    let storage =
-        |Storage { toast, file, is_counted }| format!("{toast}.{file}.{}", flag(is_counted));
+    let storage = |Storage { toast, file, may_be_rewritten }| {
+        format!("{toast}.{file}.{}", flag(may_be_rewritten))
+    };
     let numbers = |highest| dotted([highest].iter().chain(&traces.dropped_columns));
     [
         ("options", traces.options.as_ref().map(owned_row)),

@@ -87,7 +87,8 @@ fn read_trace(traces: &mut Traces, key: &str, value: &str) {
         "schema" => traces.schema = value.parse().ok(),
         "storage" => {
             if let [toast, file] = Vec::from_iter(numbers(value))[..] {
-                traces.storage = Some(Storage { toast, file, is_counted: value.ends_with('t') });
+                traces.storage =
+                    Some(Storage { toast, file, may_be_rewritten: value.ends_with('t') });
             }
         }
         "partitions" => {

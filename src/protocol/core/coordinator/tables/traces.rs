@@ -19,8 +19,10 @@ pub struct Storage {
     /// The OID of the TOAST table, or 0 if there is none.
     pub toast: u32,
     pub file: u32,
-    /// Whether the rows have been counted since the table was created or truncated.
-    pub is_counted: bool,
+    /// False if the catalog shows that the file comes from `CREATE TABLE` or `TRUNCATE`. It matters
+    /// only without a TOAST table. Installed event triggers write it under its former name.
+    #[serde(rename = "is_counted")]
+    pub may_be_rewritten: bool,
 }
 
 /// Each field is unset if it does not apply, or if an earlier version did not record it.
@@ -36,8 +38,8 @@ pub struct Traces {
     pub schema: Option<u32>,
     /// Set for a table that may be made UNLOGGED.
     pub storage: Option<Storage>,
-    /// For a table that is published via its root: a token for each attachment of a partition, and
-    /// whether the partition may have had rows then.
+    /// For a table that is published via its root: a token for each attachment and file of a
+    /// partition, and whether the partition may have had rows then.
     pub partitions: Option<BTreeMap<String, bool>>,
     /// A token that changes when the event trigger for rewrites is altered. `None` while it does
     /// not fire.
@@ -64,12 +66,11 @@ impl Traces {
     }
 
     /// `SET UNLOGGED` replaces the TOAST table, whereas `VACUUM FULL` and `TRUNCATE` keep it.
-    /// Without a TOAST table, only `TRUNCATE` can be distinguished from it, because it resets the
-    /// row count.
+    /// Without a TOAST table, only `TRUNCATE` can be distinguished from it.
     pub(super) fn may_have_been_unlogged(&self, newer: &Self) -> bool {
         let Some((old, new)) = self.storage.zip(newer.storage) else { return false };
         if old.toast == 0 || new.toast == 0 {
-            old.file != new.file && new.is_counted
+            old.file != new.file && new.may_be_rewritten
         } else {
             old.toast != new.toast
         }
@@ -112,7 +113,7 @@ impl Traces {
         self.unsent_key.zip(newer.unsent_key).is_some_and(|(old, new)| old != new)
     }
 
-    /// Whether a partition was detached with its rows, or attached with rows.
+    /// Whether a partition was detached with its rows, attached with rows, or got another file.
     fn have_rows_moved(&self, newer: &Self) -> bool {
         let Some((old, new)) = self.partitions.as_ref().zip(newer.partitions.as_ref()) else {
             return false;
