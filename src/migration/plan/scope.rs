@@ -42,8 +42,6 @@ pub struct SchemaInputs {
     pub suspects: BTreeSet<String>,
     /// Whether the replica's tables have no rows yet, so that repeating a statement costs little.
     pub is_first_build: bool,
-    /// Whether an own object is suspended if rows need a change that it does not fit.
-    pub suspends_own_objects: bool,
     /// Whether a constraint must stay even if the rows of several sources could violate it.
     pub keeps_constraints: bool,
     /// The violated constraints whose full forms are to be tried again.

@@ -343,7 +343,6 @@ fn replica_options(
         missing,
         rejects_writes: replica.reject_writes,
         refreshes_views: replica.refresh_views,
-        suspends_own_objects: replica.suspend_own_objects,
         shared_keys: Arc::clone(&replica.shared_keys),
         cancel_readers_after: replica.cancel_readers_after,
         direct_copy_from: replica.direct_copy_from,

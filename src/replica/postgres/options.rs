@@ -17,8 +17,6 @@ pub struct ReplicaOptions {
     pub rejects_writes: bool,
     /// Whether materialized views are refreshed when the sources refresh them.
     pub refreshes_views: bool,
-    /// Whether an own object is suspended if rows need a migration that it does not fit.
-    pub suspends_own_objects: bool,
     /// The size in bytes from which a table is copied directly.
     pub direct_copy_from: u64,
     /// How many sessions may write a backlog.
@@ -47,7 +45,6 @@ impl Default for ReplicaOptions {
             missing: MissingPolicy::default(),
             rejects_writes: true,
             refreshes_views: true,
-            suspends_own_objects: true,
             direct_copy_from: DIRECT_COPY_FROM_BYTES,
             sessions: APPLY_SESSIONS_MAX,
             window_bytes: 128 << 20,

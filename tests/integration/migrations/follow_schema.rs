@@ -230,7 +230,7 @@ async fn an_owner_must_be_trusted_and_the_replicas_own_objects_are_kept() {
 
     replica.execute("CREATE VIEW report AS SELECT a FROM t; CREATE INDEX own ON t (b)").await;
     source.execute("ALTER TABLE t DROP a").await;
-    site.until_warning("would drop the replica's view").await;
+    site.until_warning("is suspended").await;
     replica.execute("DROP VIEW report").await;
     until_followed(&site.daemon).await;
     assert_eq!(replica.execute("SELECT to_regclass('own')").await, ["own"]);

@@ -1,6 +1,7 @@
 //! The work for a schema change depends on what it changes, and not on the rest of the catalog.
 
 use crate::migrations::follow_schema::{POLLING, Site, until_followed};
+use crate::migrations::unreadable::error_of;
 use untorn_harness::init::Init;
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
@@ -139,5 +140,6 @@ async fn the_transaction_of_a_migration_does_not_scan_the_catalog() {
     site.replica.execute("CREATE VIEW own AS SELECT paid FROM t").await;
     site.sources[0].execute("ALTER TABLE t DROP paid; INSERT INTO u DEFAULT VALUES").await;
     site.replica.until_rows("TABLE u").await;
-    assert_eq!(site.replica.execute("TABLE own").await, ["f"]);
+    site.until_warning("is suspended").await;
+    assert!(error_of(&site.replica, "TABLE own").await.contains("is suspended"));
 }

@@ -1,7 +1,7 @@
 //! Decides what happens to the own objects that a migration's statement would destroy
 //! (rule "own objects").
 //!
-//! | the own object | rows need the statement | they do not |
+//! | the own object | rows or readers need the statement | they do not |
 //! |---|---|---|
 //! | can be created again | it is created again | it is created again |
 //! | cannot | it is suspended | the statement waits |
@@ -74,27 +74,22 @@ fn waits(reason: &str) -> Failure {
 /// Whether `goal` has anything of this name that could serve a dropped object's dependents.
 fn has_successor(goal: &Schema, id: &Id) -> bool {
     match id.kind {
-        Kind::Column | Kind::Generated => [Kind::Column, Kind::Generated]
-            .into_iter()
-            .any(|kind| goal.has(&Id::new(&id.parent, kind, &id.name))),
-        Kind::Table | Kind::View | Kind::MaterializedView | Kind::Sequence | Kind::Type => {
-            goal.has_named(&id.name)
-        }
+        Kind::Sequence | Kind::Type => goal.has_named(&id.name),
         // Another key or another overload may do.
         _ => true,
     }
 }
 
 impl Migration<'_> {
-    /// Whether rows would be rejected or changed, or a new table would lack its name, unless this
+    /// Whether rows would be rejected or changed, or readers would get outdated ones, unless this
     /// change is made.
-    fn rows_need(&self, Target { id, reach }: &Target) -> bool {
-        let is_caught_up = matches!(self.stage, Stage::CaughtUp);
+    fn must_change(&self, Target { id, reach }: &Target) -> bool {
         match id.kind {
             _ if matches!(reach, Reach::Retyped | Reach::Displaced) => true,
-            Kind::Column | Kind::Table => *reach == Reach::Replaced,
-            Kind::Generated => has_successor(&self.merged.wanted, id) || !is_caught_up,
-            kind => kind.examines_rows() && !is_caught_up,
+            Kind::Table | Kind::Column | Kind::Generated | Kind::View | Kind::MaterializedView => {
+                true
+            }
+            kind => kind.examines_rows() && !matches!(self.stage, Stage::CaughtUp),
         }
     }
 
@@ -151,7 +146,7 @@ impl Migration<'_> {
         if let Some(reason) = self.own.postponed.get(&cause) {
             return Ok(Err(reason.clone()));
         }
-        let must_change = self.inputs.suspends_own_objects && self.rows_need(target);
+        let must_change = self.must_change(target);
         let own = match self.lock_dependents(target, must_change).await? {
             Ok(own) => own,
             Err(reason) => return Ok(Err(reason)),

@@ -37,8 +37,6 @@ pub struct PostgresReplicaConfig {
     pub standby: Option<String>,
     /// Whether materialized views are refreshed when the sources refresh them.
     pub refresh_views: bool,
-    /// Whether an own object is suspended if rows need a migration that it does not fit.
-    pub suspend_own_objects: bool,
     pub shared_keys: Arc<untorn_replica::SharedKeyRules>,
     /// Whether a commit waits until the server has flushed it to disk.
     pub synchronous_commit: bool,

@@ -122,8 +122,6 @@ pub(crate) struct Follower {
     own_consumers: Vec<String>,
     /// Whether rows that violate a unique constraint stop replication, instead of removing it.
     keeps_constraints: bool,
-    /// See [`ReplicaOptions::suspends_own_objects`].
-    suspends_own_objects: bool,
     readiness: Mutex<readiness::Readiness>,
     readiness_read_at: Mutex<readiness::ReadAt>,
     /// The readers of the sources' catalogs, in the order of `source_targets`. Each has its own
@@ -285,7 +283,6 @@ impl Follower {
         Self {
             own_consumers: options.own_consumers.clone(),
             keeps_constraints: options.was_primary && sources.len() > 1,
-            suspends_own_objects: options.suspends_own_objects,
             readiness: Mutex::default(),
             readiness_read_at: Mutex::default(),
             migration_locks: LockWait::new(targets.clone(), cancel_after),
@@ -369,7 +366,6 @@ impl Follower {
             other_names: Arc::clone(&state.other_names),
             roles: Arc::clone(&schema.roles),
             selection: Arc::clone(&state.selection),
-            suspends_own_objects: self.suspends_own_objects,
             keeps_constraints: self.keeps_constraints,
             retried: schema.retried.clone(),
             ..SchemaInputs::default()

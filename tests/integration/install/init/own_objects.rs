@@ -5,7 +5,7 @@ use crate::tablets::cdc_source::output_text;
 use untorn_support::postgres::execute;
 
 const TABLES: &str = "CREATE TABLE users (id int PRIMARY KEY, score int, fax text);
-    CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO users VALUES (inet_server_port(), 1, 'x')";
+    CREATE SEQUENCE numbers; CREATE TABLE orders (id int PRIMARY KEY); INSERT INTO users VALUES (inet_server_port(), 1, 'x')";
 
 /// The view `strict` does not fit a wider score.
 const MARTS: &str = "CREATE ROLE ann; CREATE SCHEMA marts AUTHORIZATION ann;
@@ -13,6 +13,8 @@ const MARTS: &str = "CREATE ROLE ann; CREATE SCHEMA marts AUTHORIZATION ann;
     CREATE FUNCTION marts.only_int(int) RETURNS int RETURN $1;
     CREATE VIEW marts.strict AS SELECT marts.only_int(score) AS score FROM users;
     CREATE VIEW marts.above AS SELECT max(score) FROM marts.strict";
+
+const NUMBERED: &str = "CREATE VIEW numbered AS SELECT 'numbers'::regclass FROM users";
 
 const WIDEN: &str = "ALTER TABLE users ALTER score TYPE bigint; UPDATE users SET score = 5e9";
 
@@ -71,7 +73,8 @@ async fn no_view_shows_rounded_values_or_those_of_another_table() {
     let site = Site::start(1, TABLES).await;
     let own = "CREATE VIEW untorn_rounds AS SELECT coalesce(score, 5000000000) FROM users;
         CREATE MATERIALIZED VIEW whole AS SELECT array_agg(u) FROM users u;
-        CREATE VIEW faxes AS SELECT fax, score FROM users;
+        CREATE VIEW faxes AS SELECT fax FROM users;
+        CREATE VIEW numbered AS SELECT 'numbers'::regclass, score FROM users;
         CREATE ROLE bob; CREATE ROLE eve; CREATE SCHEMA marts; GRANT USAGE ON SCHEMA marts TO bob;
         CREATE VIEW marts.shared AS SELECT score FROM users;
         GRANT SELECT ON marts.shared TO bob WITH GRANT OPTION;
@@ -82,13 +85,14 @@ async fn no_view_shows_rounded_values_or_those_of_another_table() {
         WHERE relname = 'shared'";
     let before = site.replica.execute(privileges).await;
 
-    // The drop waits, although the other change sets its obstacle aside.
-    let migration =
-        "ALTER TABLE users DROP fax, ALTER score TYPE numeric; UPDATE users SET score = 1.49";
+    // The sequence's drop waits, although another change sets its obstacle aside.
+    let migration = "ALTER TABLE users DROP fax, ALTER score TYPE numeric; DROP SEQUENCE numbers;
+        UPDATE users SET score = 1.49";
     site.sources[0].execute(migration).await;
-    until_waits(&site, "view public.faxes").await;
-    site.replica.execute("DROP VIEW faxes").await;
+    until_waits(&site, "view public.numbered").await;
+    site.replica.execute("DROP VIEW numbered").await;
     site.daemon.until_green();
+    assert!(error_of(&site, "TABLE faxes").await.contains("is suspended"));
     assert_eq!(site.replica.execute("TABLE marts.shared").await, ["1.49"]);
     assert_eq!(site.replica.execute(privileges).await, before);
     assert_eq!(site.replica.execute("SELECT count(*) FROM whole").await, ["1"]);
@@ -104,15 +108,14 @@ async fn no_view_shows_rounded_values_or_those_of_another_table() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_step_waits_that_a_view_or_a_reader_blocks() {
-    let mut site = Site::start(1, TABLES).await;
-    site.replica.execute(MARTS).await;
-    site.replica.execute("CREATE VIEW marts.faxes AS SELECT fax FROM users").await;
-    site.sources[0].execute("ALTER TABLE users DROP fax, ADD mail text").await;
-    until_waits(&site, "view marts.faxes (owner postgres)").await;
+    let site = Site::start(1, TABLES).await;
+    site.replica.execute(NUMBERED).await;
+    site.sources[0].execute("DROP SEQUENCE numbers; ALTER TABLE users ADD mail text").await;
+    until_waits(&site, "view public.numbered (owner postgres)").await;
 
     // A step that is sure to wait takes no lock, so a reader of its table delays nothing.
     let reader = site.replica.connect().await;
-    execute(&reader, "BEGIN; TABLE marts.faxes").await;
+    execute(&reader, "BEGIN; TABLE numbered").await;
     site.sources[0].execute("CREATE VIEW first AS SELECT 1; GRANT SELECT ON first TO PUBLIC").await;
     site.replica.until_rows("SELECT true FROM pg_views WHERE viewname = 'first'").await;
 
@@ -122,16 +125,7 @@ async fn only_the_step_waits_that_a_view_or_a_reader_blocks() {
         .execute("CREATE VIEW second AS SELECT 1; GRANT SELECT ON second TO PUBLIC")
         .await;
     site.replica.until_rows("SELECT true FROM pg_views WHERE viewname = 'second'").await;
-    execute(&reader, "DROP VIEW marts.faxes; COMMIT").await;
-    until_followed(&site.daemon).await;
-
-    site.daemon.kill();
-    site.daemon.add_keys("replica", "suspend_own_objects = false");
-    site.daemon.start();
-    site.sources[0].execute(WIDEN).await;
-    until_waits(&site, "view marts.strict (owner ann)").await;
-    assert_eq!(site.replica.execute("TABLE marts.above").await, ["1"]);
-    site.replica.execute("DROP VIEW marts.strict CASCADE").await;
+    execute(&reader, "DROP VIEW numbered; COMMIT").await;
     until_followed(&site.daemon).await;
     site.assert_rows("after the view is gone").await;
 }
@@ -140,11 +134,11 @@ async fn only_the_step_waits_that_a_view_or_a_reader_blocks() {
 async fn rows_do_not_repeat_a_step_that_waits() {
     const COMMITS: usize = 50;
     let site = Site::start(1, TABLES).await;
-    site.replica.execute("CREATE VIEW faxes AS SELECT fax FROM users").await;
+    site.replica.execute(NUMBERED).await;
     site.replica.execute("ALTER SYSTEM SET log_statement = 'all'").await;
     site.replica.execute("SELECT pg_reload_conf()").await;
-    site.sources[0].execute("ALTER TABLE users DROP fax").await;
-    until_waits(&site, "view public.faxes").await;
+    site.sources[0].execute("DROP SEQUENCE numbers").await;
+    until_waits(&site, "view public.numbered").await;
     let attempts = || site.replica.log().matches("SAVEPOINT migration").count();
     let before = attempts();
     assert!(before > 0, "the log does not show the attempts");

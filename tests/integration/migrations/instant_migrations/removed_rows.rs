@@ -2,6 +2,7 @@
 //! other servers, not their rows.
 
 use crate::migrations::follow_schema::{Site, until_followed};
+use crate::migrations::unreadable::error_of;
 use serde_json::Value;
 
 /// `large` needs a direct copy.
@@ -49,13 +50,14 @@ async fn a_view_at_the_replica_does_not_keep_the_rows_of_a_dropped_table() {
     let site = Site::start(1, tables).await;
     site.replica.execute("CREATE VIEW own AS TABLE old").await;
     site.sources[0].execute("INSERT INTO moved TABLE old; DROP TABLE old").await;
-    let total =
-        "SELECT count(*) FROM (TABLE moved UNION ALL TABLE own) t HAVING EXISTS (TABLE moved)";
-    assert_eq!(site.replica.until_rows(total).await, ["2"], "{}", site.daemon.log());
-
-    site.replica.execute("DROP VIEW own").await;
     site.replica.until_rows("SELECT 1 WHERE to_regclass('old') IS NULL").await;
+    assert!(error_of(&site.replica, "TABLE own").await.contains("is suspended"));
     site.daemon.until_green();
+
+    // The view works again once its table is back.
+    site.sources[0].execute("CREATE TABLE old AS SELECT 3 AS id").await;
+    until_followed(&site.daemon).await;
+    assert_eq!(site.replica.execute("TABLE own").await, ["3"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

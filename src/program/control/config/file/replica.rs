@@ -94,10 +94,6 @@ sections! {
         /// promotion
         #[key(requires = POSTGRES_REPLICA)]
         pub reject_writes: bool = true,
-        /// With `follow_schema`: whether a view that does not fit a migration raises an error,
-        /// instead of stopping the rows that need the migration
-        #[key(requires = POSTGRES_REPLICA)]
-        pub suspend_own_objects: bool = true,
         /// With `follow_schema`: whether materialized views are refreshed when the sources refresh
         /// them
         #[key(requires = POSTGRES_REPLICA)]

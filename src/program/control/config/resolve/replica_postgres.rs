@@ -57,7 +57,6 @@ impl Resolver<'_> {
             shared: section.shared.clone(),
             standby: section.standby.clone(),
             refresh_views: section.refresh_views,
-            suspend_own_objects: section.suspend_own_objects,
             shared_keys: Arc::new(section.shared_key_rules()),
             synchronous_commit: section.synchronous_commit,
             // Following the schema includes creating missing tables and columns.
