@@ -33,6 +33,7 @@ async fn rows_and_commands_need_the_token_which_commands_find() {
     fs::set_permissions(daemon.data(), Permissions::from_mode(0o755)).unwrap();
     daemon.start();
     daemon.until("the daemon responds", || daemon.status()).await;
+    tablets.until("the tablet server responds", || tablets.metrics().find("untorn_")).await;
     let token_file = Token::file_in(&daemon.data());
     assert_eq!(
         [&daemon.data(), &tablets.data(), &token_file].map(|it| mode(it)),
