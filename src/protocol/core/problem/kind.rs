@@ -200,7 +200,7 @@ kinds! {
         "End the prepared transaction, commit or skip the marked one, or declare your gids.",
     /// After an interruption, untorn waits for a source to resend a large transaction.
     TransactionAwaited = "transaction-awaited" =>
-        "Make that source reachable, or remove it from the configuration if it is lost.",
+        "Make that source reachable, or if it is lost, remove it with `untorn run --remove NAME`.",
     /// The configuration was not derived from the pod's Helm values.
     ConfigurationOutdated = "configuration-outdated" =>
         "Run `helm upgrade` with its hooks, or a full sync of Argo CD.",

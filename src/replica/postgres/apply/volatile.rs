@@ -132,8 +132,8 @@ impl Intake {
              has sent it again"
         );
         let remedy = format!(
-            "untorn continues by itself once it can read {server}; if that server is lost, remove it \
-             from the configuration"
+            "untorn continues by itself once it can read {server}; if that server is lost, delete \
+             its entry, and start with `untorn run --remove NAME`"
         );
         server.problem(Kind::TransactionAwaited, message).with_remedy(remedy)
     }
