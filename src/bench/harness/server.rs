@@ -4,7 +4,7 @@
 //! Unix socket.
 
 use crate::process::{Process, children, run, signal, without_user_settings};
-use crate::slow_disk::SlowDisk;
+use std::ffi::OsStr;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
@@ -32,12 +32,12 @@ impl Server {
         port: u16,
         settings: &[&str],
     ) -> io::Result<Self> {
-        Self::start_on(None, pg_bin, dir, port, settings).await
+        Self::start_with(&[], pg_bin, dir, port, settings).await
     }
 
-    /// Like [`Self::start`], perhaps on a slow disk.
-    pub async fn start_on(
-        disk: Option<&SlowDisk>,
+    /// Like [`Self::start`], with these environment variables.
+    pub async fn start_with(
+        variables: &[(&str, &OsStr)],
         pg_bin: &Path,
         dir: &Path,
         port: u16,
@@ -49,7 +49,7 @@ impl Server {
         command.args(["-h", "127.0.0.1", "-p", &port.to_string()]);
         // A server that connects to other servers looks for certificates in its home directory.
         command.env("HOME", dir);
-        command.envs(disk.iter().flat_map(|disk| disk.environment()));
+        command.envs(variables.iter().copied());
         for setting in settings {
             command.args(["-c", setting]);
         }

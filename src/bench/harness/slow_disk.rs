@@ -6,6 +6,7 @@
 
 use crate::process::run;
 use crate::server::chown_to_server;
+use std::ffi::OsStr;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -50,8 +51,9 @@ impl SlowDisk {
     }
 
     /// Returns the environment variables of a server on this disk.
-    pub(crate) fn environment(&self) -> [(&str, &Path); 2] {
-        [("LD_PRELOAD", &self.library), ("UNTORN_SLOW_DISK", &self.state)]
+    #[must_use]
+    pub fn environment(&self) -> [(&str, &OsStr); 2] {
+        [("LD_PRELOAD", self.library.as_os_str()), ("UNTORN_SLOW_DISK", self.state.as_os_str())]
     }
 
     /// Changes how long a read takes, also for a running server.

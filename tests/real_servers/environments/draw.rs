@@ -2,10 +2,11 @@
 //! with a comparison.
 
 use super::environment::{
-    Bounds, Delivery, Environment, ExcludedSchemas, Expressions, Isolation, Joining, Notes, Outage,
-    Partitions, Publication, Scope, SourceVersion, Sources, Upgraded,
+    Bounds, Clock, Delivery, Environment, ExcludedSchemas, Expressions, Isolation, Joining, Notes,
+    Outage, Partitions, Publication, Scope, SourceVersion, Sources, Upgraded,
 };
 use super::history::{ADMINISTRATOR, APPLICATION, Step};
+use super::invariants::{self, Transfer};
 use super::operations::{self, ADDITIONS, Effect, MIGRATIONS, Operation, WRITES};
 use super::table::Table;
 use super::writer::Writer;
@@ -52,9 +53,10 @@ pub fn history(environment: Environment, seed: u64) -> Vec<Step> {
         Drawing { writer, tables, migrations, overlaps: Vec::new(), has_prepared: false };
     drawing.prepare_sources();
     drawing.create_tables();
+    invariants::create(&mut drawing.writer, PERIODS);
     drawing.install();
     for period in 1..=PERIODS {
-        drawing.period();
+        drawing.period(period);
         if period == 1 && environment.upgraded == Upgraded::Replica {
             drawing.push(Step::UpgradeReplica);
         }
@@ -165,8 +167,11 @@ impl Drawing {
         self.compare();
     }
 
-    fn period(&mut self) {
+    fn period(&mut self, number: usize) {
+        self.shift_clock();
         let start = self.writer.steps.len();
+        invariants::transfer(&mut self.writer);
+        invariants::remove_member(&mut self.writer, number);
         for _ in 0..self.writer.random.random_range(2..=3) {
             self.begin_overlap();
             self.deployment();
@@ -179,17 +184,29 @@ impl Drawing {
         self.compare();
     }
 
+    fn shift_clock(&mut self) {
+        let sign = match self.writer.environment.clock {
+            Clock::Right => return,
+            Clock::Fast => 1,
+            Clock::Slow => -1,
+        };
+        let seconds = sign * self.writer.pick(&[1, 5, 3600]).unwrap();
+        self.writer.steps.extend([Step::Clock { seconds }, Step::Linger]);
+    }
+
     /// Draws a few transactions. One source may run all of them before the other begins.
     fn deployment(&mut self) {
         let start = self.writer.steps.len();
         self.has_prepared = false;
+        invariants::change_cache(&mut self.writer);
         for _ in 0..self.writer.random.random_range(1..=2) {
             self.transaction();
         }
         if !self.has_prepared && self.writer.chance(0.6) {
             let first = self.writer.random.random_range(self.writer.sources());
             self.push(Step::Pause { source: first });
-            self.writer.steps[start..].sort_by_key(|step| step.source() != Some(first));
+            let is_later = |step: &Step| step.source().is_some_and(|source| source != first);
+            self.writer.steps[start..].sort_by_key(is_later);
         }
     }
 
@@ -291,6 +308,8 @@ impl Drawing {
             Isolation::Serializable => "SERIALIZABLE",
         };
         self.writer.run(format!("BEGIN ISOLATION LEVEL {isolation}; SELECT pg_current_xact_id()"));
+        let commits = self.writer.chance(if is_streamed { 0.7 } else { 0.9 });
+        let transfer = Transfer::begin(&mut self.writer, delivery == Delivery::TwoPhase, commits);
         self.tables.shuffle(&mut self.writer.random);
         let count = self.writer.random.random_range(1..=2).min(self.tables.len());
         let mut own = self.tables.split_off(self.tables.len() - count);
@@ -311,16 +330,12 @@ impl Drawing {
             }
         }
 
-        let commits = self.writer.chance(if is_streamed { 0.7 } else { 0.9 });
-        let mut end = if commits { "COMMIT" } else { "ROLLBACK" }.to_owned();
+        transfer.prepare(&mut self.writer);
         if delivery == Delivery::TwoPhase {
-            let gid = self.writer.serial();
-            self.writer.run(format!("PREPARE TRANSACTION 'migration-{gid}'"));
             self.has_prepared = true;
             self.run_concurrently();
-            end += &format!(" PREPARED 'migration-{gid}'");
         }
-        self.writer.run(end);
+        transfer.end(&mut self.writer);
         self.tables.extend(if commits { own } else { before });
     }
 

@@ -4,7 +4,7 @@
 use super::covering::{Row, Space};
 use std::sync::LazyLock;
 
-pub const CYCLE: u64 = 30;
+pub const CYCLE: u64 = 36;
 
 /// Declares [`Environment`], and an enum for each of its fields.
 macro_rules! dimensions {
@@ -66,6 +66,22 @@ dimensions! {
     bounds: Bounds { Equal, Differing, }
     /// How most transactions run.
     delivery: Delivery { Plain, Streamed, Concurrent, TwoPhase, }
+    /// What joins the parts of a transaction.
+    gids: Gids {
+        Equal,
+        /// Each session has one gid, and unrelated transactions share another.
+        Reused,
+        Unmatched,
+        PgDog,
+        /// Equal gids, and markers in all transactions that are not prepared.
+        Markers,
+    }
+    /// How the last source's clock drifts after the first copy.
+    clock: Clock { Right, Fast, Slow, }
+    /// When the table `cache` is first unlogged.
+    unlogged: Unlogged { Never, AtFirst, Later, }
+    /// Roles that can log in at the replica, and read through a group.
+    members: Members { Absent, Leaving, }
     isolation: Isolation { ReadCommitted, RepeatableRead, Serializable, }
     /// What happens to the daemon between two comparisons.
     outage: Outage { Never, Stopped, Killed, }
@@ -115,6 +131,7 @@ impl Environment {
             self.sends_whole_rows() && (is_virtual || self.publication == Publication::ColumnLists),
             self.key == Key::Absent && self.identity == Identity::Index,
             self.sources == Sources::One && needs_two,
+            self.unlogged == Unlogged::Later && self.publication != Publication::AllTables,
             // The stream does not say which role has written a row.
             self.scope == Scope::ApplicationRole
                 && self.expressions == Expressions::SettingDependent,

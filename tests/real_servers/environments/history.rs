@@ -19,6 +19,12 @@ pub enum Step {
     Pause {
         source: usize,
     },
+    /// Leaves untorn time to show what it must not show yet.
+    Linger,
+    /// Sets the offset of the last source's clock.
+    Clock {
+        seconds: i32,
+    },
     /// Runs `untorn init` for the first so many sources, and starts the daemon anew.
     Install {
         sources: usize,
@@ -38,7 +44,8 @@ pub enum Step {
     ExpectNoCopy,
 }
 
-const WORDS: [(&str, Step); 8] = [
+const WORDS: [(&str, Step); 9] = [
+    ("linger", Step::Linger),
     ("stop", Step::Stop),
     ("start", Step::Start),
     ("kill", Step::Kill),
@@ -66,6 +73,7 @@ impl Step {
         }
         match line.split_once(' ') {
             Some(("pause", source)) => Some(Self::Pause { source: source.parse().ok()? }),
+            Some(("clock", seconds)) => Some(Self::Clock { seconds: seconds.parse().ok()? }),
             Some(("install", sources)) => Some(Self::Install { sources: sources.parse().ok()? }),
             _ => WORDS.into_iter().find(|(word, _)| *word == line).map(|(_, step)| step),
         }
@@ -77,6 +85,7 @@ impl Display for Step {
         match self {
             Self::Sql { source, session, sql } => write!(f, "{source}.{session}: {sql}"),
             Self::Pause { source } => write!(f, "pause {source}"),
+            Self::Clock { seconds } => write!(f, "clock {seconds}"),
             Self::Install { sources } => write!(f, "install {sources}"),
             _ => f.write_str(WORDS.iter().find(|(_, step)| step == self).unwrap().0),
         }

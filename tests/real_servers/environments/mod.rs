@@ -8,12 +8,14 @@ mod covering;
 mod draw;
 mod environment;
 mod history;
+mod invariants;
 mod operations;
 mod partitions;
 mod play;
 mod readers;
 mod servers;
 mod table;
+mod watcher;
 mod writer;
 
 use crate::trial::Counts;

@@ -5,6 +5,7 @@ use super::history::{ADMINISTRATOR, Step};
 use super::readers::{Due, Expected};
 use super::servers::{SOURCE_NAMES, Servers};
 use super::table::MARK;
+use super::watcher::Watcher;
 use crate::trial::Counts;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +22,7 @@ use untorn_support::remedy;
 
 /// The longest pause. A source cannot send while the daemon is stopped, or waits for a lock.
 const PAUSE: Duration = Duration::from_secs(1);
+const LINGER: Duration = Duration::from_millis(1500);
 const POLL: Duration = Duration::from_millis(50);
 /// How long a problem may need an operator before the operator acts, or gives up.
 const PATIENCE: Duration = Duration::from_secs(15);
@@ -34,6 +36,11 @@ const ADMISSIBLE_COLUMNS: &str = "
     JOIN pg_attribute ON attrelid = format('%I.%I', schemaname, tablename)::regclass
     WHERE schemaname ~ '^(public|live_)' AND attnum > 0 AND NOT attisdropped
         AND attname !~ '^(secret|hash_)'";
+
+const LET_MEMBERS_IN: &str = "DO $$ DECLARE member name; BEGIN
+    FOR member IN SELECT rolname FROM pg_roles WHERE rolname ~ '^member_' LOOP
+        EXECUTE format('ALTER ROLE %I LOGIN', member);
+    END LOOP; END $$";
 
 pub struct Failure {
     /// The name of the check, as in docs/internals/testing.md.
@@ -67,6 +74,7 @@ pub struct Run {
     kept: Vec<String>,
     /// How many rows the daemon had copied at each comparison.
     copied: Vec<u64>,
+    watcher: Option<Watcher>,
     pub counts: Counts,
 }
 
@@ -85,6 +93,7 @@ impl Run {
             sessions: BTreeMap::new(),
             kept: Vec::new(),
             copied: Vec::new(),
+            watcher: None,
             counts: Counts::new(),
         }
     }
@@ -101,9 +110,15 @@ impl Run {
         match step {
             Step::Sql { source, session, sql } => self.run_sql(*source, *session, sql).await?,
             Step::Pause { source } => self.pause(*source).await,
+            Step::Linger if self.is_running => sleep(LINGER).await,
+            Step::Linger => {}
+            Step::Clock { seconds } => {
+                self.servers.sources.last().unwrap().fake_clock().set_offset(*seconds);
+            }
             Step::Install { sources } => {
                 self.may_leak |= self.has_lost_history;
                 self.install(*sources)?;
+                self.servers.replica.execute(LET_MEMBERS_IN).await;
             }
             Step::Stop => self.stop(),
             Step::Start => self.start_daemon(),
@@ -113,14 +128,21 @@ impl Run {
             }
             Step::UpgradeReplica => {
                 self.stop();
+                self.stop_watching().await?;
                 let collisions = self.servers.upgrade_replica().await;
                 self.count("collisions_at_replicas", collisions);
                 self.kept = self.servers.replica.execute(KEPT_OBJECTS).await;
+                self.watch().await;
                 self.start_daemon();
             }
             Step::Admit => self.admit().await,
             Step::UntilReadable => self.until(Self::check_readable).await?,
-            Step::Compare => self.compare().await?,
+            Step::Compare => {
+                let compared = self.compare().await;
+                self.stop_watching().await?;
+                compared?;
+                self.watch().await;
+            }
             Step::ExpectNoCopy => {
                 if let [.., before, after] = self.copied[..]
                     && before != after
@@ -129,6 +151,21 @@ impl Run {
                     return fail("copies", format!("{} rows were copied", after - before));
                 }
             }
+        }
+        if self.watcher.as_ref().is_some_and(Watcher::has_failed) {
+            self.stop_watching().await?;
+        }
+        Ok(())
+    }
+
+    async fn watch(&mut self) {
+        let watcher = Watcher::start(&self.servers, self.installed, |it| self.requires(it)).await;
+        self.watcher = Some(watcher);
+    }
+
+    async fn stop_watching(&mut self) -> Result<(), Failure> {
+        if let Some(watcher) = self.watcher.take() {
+            self.count("watched_reads", watcher.stop().await?);
         }
         Ok(())
     }
@@ -272,6 +309,10 @@ impl Run {
     async fn follow(&mut self, problem: &Value) -> Result<(), Failure> {
         self.count("remedies", 1);
         eprintln!("following a remedy: {}", problem["text"]);
+        // Without holds, a remedy's copy shows partial transactions.
+        if self.servers.environment.hold == Hold::Off {
+            self.stop_watching().await?;
+        }
         let mut servers = Vec::from_iter(SOURCE_NAMES.into_iter().zip(&self.servers.sources));
         servers.push((REPLICA_NAME, &self.servers.replica));
         let result = remedy::follow(&mut self.daemon, &servers, problem).await;

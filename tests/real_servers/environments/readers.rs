@@ -1,7 +1,7 @@
 //! The oracle: runs the same queries at the sources and at the replica, as a reader would. It takes
 //! the relations from the sources' catalogs, so it does not depend on the model of the history.
 
-use super::environment::{Bounds, Sources};
+use super::environment::{Bounds, Members, Sources};
 use super::servers::{SOURCE_NAMES, Servers};
 use super::table::LABEL;
 use crate::twin::names::Names;
@@ -23,7 +23,7 @@ pub enum Due {
 struct Expectation {
     due: Due,
     rows: Vec<Row>,
-    /// Whether untorn may leave the relation out instead.
+    /// Whether untorn may leave the relation out, or make it unreadable, instead.
     is_optional: bool,
 }
 
@@ -38,6 +38,8 @@ struct Relation {
     filter: String,
     has_index: bool,
     has_check: bool,
+    /// Whether it is an unlogged table, or a view over one.
+    is_unlogged: bool,
 }
 
 async fn relations(source: &Client) -> Vec<Relation> {
@@ -49,6 +51,7 @@ async fn relations(source: &Client) -> Vec<Relation> {
         filter: row.get("filter"),
         has_index: row.get("has_index"),
         has_check: row.get("has_check"),
+        is_unlogged: row.get("is_unlogged"),
     };
     source.query(include_str!("relations.sql"), &[]).await.unwrap().iter().map(relation).collect()
 }
@@ -91,6 +94,12 @@ fn definitions(relation: &Relation, names: Names) -> Vec<String> {
     queries.iter().map(|rows| format!("SELECT EXISTS (SELECT FROM {rows})")).collect()
 }
 
+/// Returns a query for the members who may read a table.
+fn readers_of(table: &str) -> String {
+    let may_read = format!("has_table_privilege(oid, '{table}', 'SELECT')");
+    format!("SELECT rolname FROM pg_roles WHERE rolname ~ '^member_' AND {may_read}")
+}
+
 impl Expected {
     /// Reads the first `count` sources, which must be idle.
     pub async fn read(servers: &Servers, count: usize) -> Self {
@@ -115,13 +124,18 @@ impl Expected {
         settings += &format!("SET LOCAL search_path = {first}, public; ");
 
         let session = connect(&servers.sources[source]).await;
+        if environment.members == Members::Leaving {
+            let rows = compare::rows(&session, &readers_of("public.notes")).await.unwrap();
+            self.entry(readers_of(&names.at_replica("public.notes")), Due::Eventually).rows = rows;
+        }
         for relation in relations(&session).await {
             // While the shards' bounds differ, only the parent says where a row belongs.
             let differs = environment.bounds == Bounds::Differing && !has_own_schema;
             if relation.is_partition && differs {
                 continue;
             }
-            let is_optional = has_own_schema && relation.name.contains("quoting");
+            let is_optional =
+                relation.is_unlogged || (has_own_schema && relation.name.contains("quoting"));
             let at_source = queries(&relation, Names(None), &relation.filter, &settings);
             let at_replica = queries(&relation, names, "true", &settings);
             for ((due, sql), (_, key)) in at_source.into_iter().zip(at_replica) {
@@ -130,7 +144,9 @@ impl Expected {
                     let view = Names(Some("all_tenants")).at_replica(&relation.name);
                     let own = format!("source = '{}'", SOURCE_NAMES[source]);
                     let key = format!("SELECT {} FROM {view} WHERE {own}", relation.columns);
-                    self.entry(key, Due::Eventually).rows.clone_from(&rows);
+                    let expectation = self.entry(key, Due::Eventually);
+                    expectation.rows.clone_from(&rows);
+                    expectation.is_optional = is_optional;
                 }
                 let expectation = self.entry(key, due);
                 expectation.rows.extend(rows);

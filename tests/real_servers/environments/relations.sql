@@ -9,11 +9,13 @@ SELECT format('%I.%I', nspname, relname) AS name,
           AND (prattrs IS NULL OR attnum = ANY (prattrs) OR attgenerated <> '')) AS columns,
        coalesce(pg_get_expr(prqual, prrelid), 'true') AS filter,
        EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indexprs IS NOT NULL) AS has_index,
-       EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'c') AS has_check
+       EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND contype = 'c') AS has_check,
+       relname ~ 'cache$' AND (SELECT relpersistence = 'u' FROM pg_class WHERE relname = 'cache') AS is_unlogged
 FROM pg_class c
 JOIN pg_namespace n ON n.oid = relnamespace
 LEFT JOIN pg_publication_rel ON prrelid = coalesce(pg_partition_root(c.oid), c.oid)
 WHERE nspname ~ '^(public|live_)'
   AND (relkind IN ('v', 'm')
+       OR relkind = 'r' AND relpersistence = 'u'
        OR relkind IN ('r', 'p')
           AND (prrelid IS NOT NULL OR EXISTS (SELECT FROM pg_publication WHERE puballtables)))

@@ -1,7 +1,7 @@
 //! Starts the servers of an environment.
 
 use super::environment::{
-    Environment, ReplicaSettings, ReplicaVersion, SourceVersion, Sources, Upgraded,
+    Clock, Environment, ReplicaSettings, ReplicaVersion, SourceVersion, Sources, Upgraded,
 };
 use crate::twin::names::Names;
 use std::path::PathBuf;
@@ -89,6 +89,9 @@ impl Servers {
         let mut sources = Vec::new();
         for _ in 0..environment.source_count() {
             sources.push(start_source(environment).await);
+        }
+        if environment.clock != Clock::Right {
+            sources.last_mut().unwrap().restart_with_fake_clock().await;
         }
         Self { environment, sources, replica: start_replica(environment).await }
     }

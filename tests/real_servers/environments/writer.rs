@@ -23,6 +23,7 @@ pub struct Writer {
     pub session: usize,
     /// Whether a source has yet to be added, whose past untorn will never learn.
     pub lacks_source: bool,
+    pub is_cache_logged: bool,
     serial: u32,
     rows: u32,
 }
@@ -37,6 +38,7 @@ impl Writer {
             steps,
             session: APPLICATION,
             lacks_source: false,
+            is_cache_logged: false,
             serial: 0,
             rows: 1,
         }

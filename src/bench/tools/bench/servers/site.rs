@@ -145,7 +145,8 @@ impl<'a> Site<'a> {
         process.stop()?;
         let settings = [&self.replica_settings[..], &[setting]].concat();
         let dir = self.dir.join("replica");
-        let process = Server::start_on(Some(disk), &pg_bin, &dir, port, &settings).await?;
+        let process =
+            Server::start_with(&disk.environment(), &pg_bin, &dir, port, &settings).await?;
         let replica = BenchServer { port, pg_bin, process, password };
         for competitor in competitors {
             competitor.session = replica.connect(&competitor.database).await?;
