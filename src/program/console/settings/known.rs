@@ -1,7 +1,7 @@
 //! All settings, and the values that each supports. Any other value is rejected.
 //!
 //! Most of these are PostgreSQL's settings, which drivers and tools set or read when they connect.
-//! `read_point` and `transaction_rule` are untorn's own.
+//! `inexact_results`, `read_point` and `transaction_rule` are untorn's own.
 
 use super::read;
 use crate::error::{Result, SqlError, SqlState};
@@ -79,6 +79,7 @@ pub const SETTINGS: &[Setting] = &[
     unreported("idle_in_transaction_session_timeout", "2min", Timeout),
     unreported("idle_session_timeout", "0", Timeout),
     reported("in_hot_standby", "off", Nothing),
+    unreported("inexact_results", "off", Flag),
     reported("integer_datetimes", "on", Nothing),
     reported("IntervalStyle", "postgres", DefaultOnly(&[])),
     reported("is_superuser", "off", Nothing),

@@ -49,6 +49,7 @@ pub struct Compiled {
     pub sources: Arc<SourceCatalog>,
     /// The case conversion rules of the collations that the statement's functions may have to use.
     pub letters: Vec<Letters>,
+    /// Why the result may differ from a source's. Without `inexact_results`, the first is an error.
     pub warnings: Vec<SqlError>,
     /// Whether the statement reads a table's children or partitions. Such a statement is compiled
     /// again for each run, because the set of children may have changed.

@@ -158,6 +158,11 @@ impl Prepared for PreparedQuery {
         context: &Arc<dyn Context>,
     ) -> Result<QueryResult> {
         let compiled = self.current_plan(context).await?;
+        if let Some(warning) = compiled.warnings.first()
+            && context.setting("inexact_results").as_deref() != Some("on")
+        {
+            return Err(SqlError { code: SqlState::FEATURE_NOT_SUPPORTED, ..warning.clone() });
+        }
         let notices = compiled.warnings.clone();
         Ok(QueryResult { notices, ..self.run(compiled, parameters, context).await? })
     }

@@ -91,8 +91,8 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
         assert_eq!(failure(&shop.ours, statement).await, "0A000", "{statement}");
     }
 
-    // The console orders text by bytes, and warns if the source would use another collation.
-    for (list, is_warned) in [
+    // The console orders text by bytes. If the source would not, the user must accept that.
+    for (list, may_differ) in [
         ("id FROM customer WHERE name BETWEEN 'a' AND 'f'", true),
         ("max(name) FROM customer", true),
         ("name || '' AS n FROM customer ORDER BY n LIMIT 1", true),
@@ -103,9 +103,13 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
         ("name FROM customer WHERE code > 'a' AND name <> 'b' ORDER BY code, id", false),
         ("format_type(oid, -1) FROM pg_type ORDER BY 1", false),
     ] {
-        let (rows, messages) = shop.psql(&format!("SELECT {list}"));
-        assert!(!rows.is_empty(), "{list}: {messages}");
-        assert_eq!(messages.starts_with("WARNING:  text is ordered by bytes"), is_warned, "{list}");
+        let statement = format!("SELECT {list}");
+        let code = if may_differ { "0A000" } else { "none" };
+        assert_eq!(failure(&shop.ours, &statement).await, code, "{list}");
+
+        let (rows, messages) = shop.psql(&format!("SET inexact_results = on; {statement}"));
+        assert!(rows.lines().count() > 1, "{list}: {messages}");
+        assert_eq!(messages.starts_with("WARNING:  text is ordered by bytes"), may_differ, "{list}");
     }
 
     // psql can describe the partitioned table, and the planner still uses keys and hash joins.
@@ -149,11 +153,14 @@ async fn the_console_follows_the_sources_catalog_and_survives_its_absence() {
     };
     shop.daemon.until("the source is missed", has_failed).await;
 
-    // After a restart it has no catalog, so it answers with a warning.
+    // After a restart it has no catalog, so it answers only on request, and with a warning.
     shop.daemon.kill();
     shop.daemon.start();
-    let answer =
-        || Some(shop.psql("SELECT count(*) FROM vehicle")).filter(|(rows, _)| !rows.is_empty());
+    let count = "SELECT count(*) FROM vehicle";
+    let accepted = format!("SET inexact_results = on; {count}");
+    let answer = || Some(shop.psql(&accepted)).filter(|(rows, _)| rows.lines().count() > 1);
     let (_, messages) = shop.daemon.until("the console answers", answer).await;
     assert!(messages.starts_with("WARNING:  could not read the catalog of shop"), "{messages}");
+    let (_, messages) = shop.psql(count);
+    assert!(messages.starts_with("ERROR:  could not read the catalog of shop"), "{messages}");
 }

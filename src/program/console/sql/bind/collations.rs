@@ -1,6 +1,6 @@
 //! Tracks which collations a source would use for the statement's comparisons and case conversions.
 //!
-//! The console always orders text by bytes, and warns the client if a source would order it
+//! The console always orders text by bytes, and refuses a statement in which a source would order it
 //! differently. The rules for case conversion are passed on to `functions::letters`.
 //!
 //! The analysis is conservative. Collations are not traced through subqueries and computed columns,
@@ -161,16 +161,16 @@ impl Binder<'_> {
         let mut warnings = Vec::new();
         if let Some(server) = self.sources.unread() {
             let message = format!(
-                "could not read the catalog of {server}, so collations and inheritance are ignored"
+                "could not read the catalog of {server}, so collations and inheritance are unknown"
             );
-            warnings
-                .push(SqlError::new(SqlState::WARNING, message).with_hint("See the daemon's log."));
+            let hint = "See the daemon's log. To query without it, SET inexact_results = on.";
+            warnings.push(SqlError::new(SqlState::WARNING, message).with_hint(hint));
         }
 
         if self.collations.ordering.iter().any(|collation| !collation.sorts_by_bytes) {
             let message =
                 "text is ordered by bytes, not by the source's collation, so the result may differ";
-            let hint = "Add COLLATE \"C\" to get the same result from both.";
+            let hint = "Add COLLATE \"C\" to get the same result from both, or SET inexact_results = on.";
             warnings.push(SqlError::new(SqlState::WARNING, message).with_hint(hint));
         }
         warnings
