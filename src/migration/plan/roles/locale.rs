@@ -51,7 +51,7 @@ impl Locale {
 
     /// Whether both databases sort and classify text alike. `collate` and `ctype` are compared only
     /// for the libc provider.
-    fn orders_like(&self, other: &Self) -> bool {
+    pub(super) fn orders_like(&self, other: &Self) -> bool {
         let name = |locale: &Self| locale.name.as_deref().map(normalized);
         self.provider == other.provider
             && self.rules == other.rules

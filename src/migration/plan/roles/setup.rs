@@ -79,6 +79,14 @@ impl Setup {
         Ok(Self { planner, state, foreign })
     }
 
+    /// Whether the replica sorts and classifies text like one of its sources. It cannot match all
+    /// of them if they differ.
+    #[must_use]
+    pub fn has_locale_of_a_source(&self) -> bool {
+        let replica = &self.planner.replica.locale;
+        self.planner.sources.iter().any(|source| replica.orders_like(&source.locale))
+    }
+
     /// Returns how the replica's encoding, locale and settings will differ from the sources', with
     /// the consequences.
     pub fn locale_warnings(&self) -> impl Iterator<Item = String> {

@@ -103,6 +103,10 @@ pub struct InitArgs {
     /// Set up sources that have large objects, although those are lost with their server
     #[arg(long)]
     accept_large_objects: bool,
+    /// Use a replica database whose locale differs from the sources', although it sorts text
+    /// differently
+    #[arg(long, requires = "to")]
+    accept_other_locale: bool,
     /// The data directory in a new configuration [default: NAME-data, beside the file]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
@@ -176,6 +180,7 @@ impl InitArgs {
             way_back: self.way_back,
             take_over: self.take_over,
             accept_large_objects: self.accept_large_objects,
+            accept_other_locale: self.accept_other_locale,
             local_log: self.local_log,
             no_event_triggers: self.no_event_triggers,
             dry_run: self.dry_run,

@@ -91,7 +91,8 @@ impl ReplicaDatabase {
         if let Err(failure) = self.server.sql.text(&create).await {
             let message = format!(
                 "could not create the database: {}; nothing was changed. Install the sources' \
-                 locale, or create the database yourself, like this but with the closest locale:\n\
+                 locale, or add --accept-other-locale and create the database yourself, like this \
+                 but with the closest locale:\n\
                  {create}",
                 failure.message
             );

@@ -36,6 +36,14 @@ pub(super) async fn imitate_sources(
     let roles =
         Setup::plan(script.sql, &described.roles, named_roles, role, state == State::New).await?;
     script.report.warnings.extend(roles.locale_warnings());
+    if state == State::New && !roles.has_locale_of_a_source() && !context.options.accept_other_locale {
+        script.report.obstacles.push(
+            "this database has another locale than the sources, so queries that compare text would \
+             return other rows; name a database that does not exist, which init then creates, or \
+             add --accept-other-locale"
+                .to_owned(),
+        );
+    }
     let withheld = Vec::from_iter(roles.withheld());
     if !withheld.is_empty() {
         script.report.warnings.push(format!(

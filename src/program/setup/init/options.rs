@@ -70,6 +70,8 @@ pub struct InitOptions {
     pub take_over: bool,
     /// Whether a new source may have large objects.
     pub accept_large_objects: bool,
+    /// Whether a new replica's database may have another locale than all sources.
+    pub accept_other_locale: bool,
     pub data_dir: Option<String>,
     /// Whether the transaction log is kept in the data directory, instead of on the replica's
     /// server.

@@ -122,7 +122,8 @@ async fn another_encoding_or_locale_is_reported_and_cuts_no_value() {
     in_database(&source, "shop", tables).await;
     let mut trial = Trial::new([source.url("shop")], replica.url("shop"));
     let consequences = ["lengths count bytes", "ILIKE"];
-    trial.init(&["--yes"], 0, &consequences);
+    trial.init(&["--yes"], 1, &["another locale", "--accept-other-locale"]);
+    trial.init(&["--yes", "--accept-other-locale"], 0, &consequences);
 
     // `Zürich` has seven bytes, so it would not fit `char(6)` under SQL_ASCII.
     trial.start();
