@@ -78,19 +78,6 @@ impl Initialized {
     }
 }
 
-/// Changes the rate of the continuous check in the sections that `init` has written.
-#[must_use]
-pub fn with_check_rate(sections: &str, rate: u64) -> String {
-    let line = |line: &str| {
-        if line.starts_with("check_rate = ") {
-            format!("check_rate = {rate}\n")
-        } else {
-            format!("{line}\n")
-        }
-    };
-    sections.lines().map(line).collect()
-}
-
 /// Adds lines of keys to a section of a configuration, and the section if it is missing.
 #[must_use]
 pub fn with_keys(sections: &str, section: &str, keys: &str) -> String {

@@ -167,8 +167,8 @@ pub const REPEATS_TRACKED_MAX: usize = 1000;
 /// space, so this is only what a busy replica needs at hand.
 pub const STAGING_LIMIT_BYTES: u64 = 16 << 20;
 
-/// The rate of the continuous check that `untorn init` configures, in rows per second.
-pub const CHECK_RATE: u64 = 5_000;
+/// The default of `replica.check_rate`, in rows per second.
+pub const CHECK_RATE: usize = 5_000;
 /// The most that `replica.check_rate` may be.
 pub const CHECK_RATE_MAX: usize = 10_000_000;
 /// A table is checked at most once in the time of this many rows: two minutes at [`CHECK_RATE`].

@@ -51,10 +51,10 @@ fn check_says_what_each_switch_loses() {
         Vec::from_iter(losses.map(|loss| loss["key"].as_str().unwrap().to_owned()))
     };
 
-    let standard = "follow_schema = true\ncheck_rate = 5000";
+    let standard = "follow_schema = true";
     assert!(lost_keys(standard).is_empty());
     assert!(check(standard, "text").starts_with("no faults"));
-    assert_eq!(lost_keys(""), ["replica.follow_schema", "replica.check_rate"]);
+    assert_eq!(lost_keys("check_rate = 0"), ["replica.follow_schema", "replica.check_rate"]);
     for (key, value) in
         [("hold", "false"), ("release", "'atomic'"), ("synchronous_commit", "false")]
     {

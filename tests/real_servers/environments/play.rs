@@ -14,7 +14,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 use tokio_postgres::{Client, NoTls};
-use untorn_harness::init::{with_check_rate, with_keys};
+use untorn_harness::init::with_keys;
 use untorn_support::daemon::{Daemon, WAIT_TIMEOUT};
 use untorn_support::installation::{REPLICA_NAME, init_of};
 use untorn_support::postgres::execute;
@@ -225,7 +225,7 @@ impl Run {
             self.sections = with_keys(&self.sections, "replica", "hold = false");
         }
         // The check compares each table every two seconds. An alarm would keep the status from being green.
-        self.sections = with_check_rate(&self.sections, 300_000);
+        self.sections = with_keys(&self.sections, "replica", "check_rate = 300000");
         self.daemon.reconfigure(&self.sections);
         self.installed = count;
         self.start_daemon();

@@ -141,7 +141,6 @@ impl Additions {
     /// Returns the `[replica]` and `[log]` sections for a PostgreSQL replica.
     fn replica_text(&self, context: &Context<'_>) -> String {
         let mut text = "\n[replica]\nkind = \"postgres\"\nfollow_schema = true\n".to_owned();
-        text += &format!("check_rate = {}\n", untorn_control::limits::CHECK_RATE);
         if context.naming.has_source_column {
             text += "source_column = true\n";
         }

@@ -36,7 +36,10 @@ pub(super) async fn imitate_sources(
     let roles =
         Setup::plan(script.sql, &described.roles, named_roles, role, state == State::New).await?;
     script.report.warnings.extend(roles.locale_warnings());
-    if state == State::New && !roles.has_locale_of_a_source() && !context.options.accept_other_locale {
+    if state == State::New
+        && !roles.has_locale_of_a_source()
+        && !context.options.accept_other_locale
+    {
         script.report.obstacles.push(
             "this database has another locale than the sources, so queries that compare text would \
              return other rows; name a database that does not exist, which init then creates, or \

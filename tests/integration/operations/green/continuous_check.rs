@@ -2,13 +2,12 @@
 
 use super::setup::Setup;
 use super::site::{Site, until_true};
-use untorn_harness::init::with_check_rate;
 use untorn_support::postgres::execute;
 
 /// Starts the daemon with a check that compares each table about once a second.
 fn start_checking(site: &mut Site) {
     site.configure();
-    site.daemon.reconfigure(&with_check_rate(&site.daemon.sections(), 600_000));
+    site.daemon.add_keys("replica", "check_rate = 600000");
     site.daemon.start();
 }
 

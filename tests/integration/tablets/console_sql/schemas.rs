@@ -109,7 +109,11 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
 
         let (rows, messages) = shop.psql(&format!("SET inexact_results = on; {statement}"));
         assert!(rows.lines().count() > 1, "{list}: {messages}");
-        assert_eq!(messages.starts_with("WARNING:  text is ordered by bytes"), may_differ, "{list}");
+        assert_eq!(
+            messages.starts_with("WARNING:  text is ordered by bytes"),
+            may_differ,
+            "{list}"
+        );
     }
 
     // psql can describe the partitioned table, and the planner still uses keys and hash joins.

@@ -170,7 +170,8 @@ impl Binder<'_> {
         if self.collations.ordering.iter().any(|collation| !collation.sorts_by_bytes) {
             let message =
                 "text is ordered by bytes, not by the source's collation, so the result may differ";
-            let hint = "Add COLLATE \"C\" to get the same result from both, or SET inexact_results = on.";
+            let hint =
+                "Add COLLATE \"C\" to get the same result from both, or SET inexact_results = on.";
             warnings.push(SqlError::new(SqlState::WARNING, message).with_hint(hint));
         }
         warnings

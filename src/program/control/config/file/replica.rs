@@ -9,7 +9,7 @@ use super::conditions::{
 use super::listeners::ClientTls;
 use crate::config::keys::{Count, Size, Word, sections};
 use crate::config::replica::CommitOrderConfig;
-use crate::limits::{CHECK_RATE_MAX, TABLETS_MAX};
+use crate::limits::{CHECK_RATE, CHECK_RATE_MAX, TABLETS_MAX};
 use std::path::PathBuf;
 use std::time::Duration;
 use untorn_core::coordinator::LocalSettings;
@@ -75,10 +75,9 @@ sections! {
         /// Most sessions that read pages ahead of the writers
         #[key(requires = POSTGRES_REPLICA)]
         pub prefetch_sessions: Count<0, PREFETCH_SESSIONS_MAX> = Count(PREFETCH_SESSIONS),
-        /// Rows per second that the continuous check compares with the sources. 0 turns it off, and
-        /// `untorn init` sets 5000
+        /// Rows per second that the continuous check compares with the sources. 0 turns it off
         #[key(requires = POSTGRES_REPLICA)]
-        pub check_rate: Count<0, CHECK_RATE_MAX> = Count(0),
+        pub check_rate: Count<0, CHECK_RATE_MAX> = Count(CHECK_RATE),
         /// How long changes accumulate under load, at most 1s. A shorter interval means less delay
         /// and more CPU time
         #[key(requires = POSTGRES_REPLICA)]
