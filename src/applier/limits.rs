@@ -260,6 +260,8 @@ pub const PACE_SUSPENDED_FOR: Duration = Duration::from_millis(250);
 pub const CYCLE_BUFFERED_BYTES: usize = 64 << 10;
 /// How long a stream that has lost its server may take to store what it has received.
 pub const LOST_STREAM_DRAIN: Duration = Duration::from_secs(1);
+/// How long a stream waits before it repeats a failed reading of its source's access rules.
+pub const RULES_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The longest that a restart's backlog delays the first poll of the sources' catalogs.
 pub const FIRST_ROWS_WAIT: Duration = Duration::from_secs(8);
 /// More waiting transactions than this count as that backlog. A steady load always has a few.

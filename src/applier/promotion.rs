@@ -212,6 +212,9 @@ impl Inspector {
         // which that succeeds.
         let mut report = Report::default();
         let deadline = || Instant::now() + limit;
+        if is_update || action == PromoteAction::AcceptLoss {
+            self.release_withheld_rows(replica, limit).await?;
+        }
         self.read_service_to_now(deadline()).await?;
         let read = self.read_to_end(self.streams.iter().collect(), deadline()).await?;
         let mut unsent = Vec::new();
@@ -244,6 +247,25 @@ impl Inspector {
         replica
             .promote(request, received.map(|received| received.map_err(leader_problem)).boxed())
             .await
+    }
+
+    /// Lets the streams report the rows that wait for their sources' access rules, and waits until
+    /// they have done so.
+    async fn release_withheld_rows(
+        &self,
+        replica: &dyn Promotable,
+        limit: Duration,
+    ) -> Result<(), Problem> {
+        let deadline = Instant::now() + limit;
+        replica.waive_access(limit);
+        let withholds = |context: Arc<StreamContext>| match context.progress().state {
+            StreamState::Waiting { cause } => cause.kind == Kind::AccessExceeded,
+            _ => false,
+        };
+        while self.streams.iter().any(withholds) {
+            pause(deadline, "releasing the rows that wait for access rules").await?;
+        }
+        Ok(())
     }
 
     /// Waits until the replica has applied what was read from these servers, including their

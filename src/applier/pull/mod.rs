@@ -21,6 +21,7 @@ mod progress;
 mod publication;
 mod puller;
 mod retention;
+mod rules;
 mod sessions;
 mod slot;
 mod small_tables;

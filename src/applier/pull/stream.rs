@@ -5,7 +5,8 @@
 //!
 //! 1. `on_event` adds the source's batches to it.
 //! 2. `store_next` sends it to the replica tablets.
-//! 3. `on_stored` reports it to the leader, once the tablets have it durably.
+//! 3. `report` sends it to the leader, once the tablets have it durably, and the replica has read
+//!    the source's access rules.
 //! 4. `on_reported` acknowledges it to the source, once the transaction log has the report.
 //!
 //! A *run* is the records that are stored and reported together. A large transaction may also
@@ -14,6 +15,7 @@
 
 use super::pacing::{IdleReports, Throttle, Turn};
 use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
+use super::rules::RulesReading;
 use super::volatile::{VolatileReplica, Volatility};
 use super::work::{ReservedBytes, Staging, Storing, ToStage};
 use crate::exit::SessionError;
@@ -29,7 +31,7 @@ use untorn_api::leader::{LeaderError, Reported, StreamOpened, StreamState};
 use untorn_api::limits::BATCH_BYTES;
 use untorn_api::metrics::{STREAM, STREAM_BATCHES, STREAM_BYTES, STREAM_RECORDS};
 use untorn_api::source::{SourceError, Stream, StreamEvent};
-use untorn_core::coordinator::{CommitOrder, Notice};
+use untorn_core::coordinator::{CommitOrder, Notice, Report};
 use untorn_core::flow::{BatchRouter, RoutedRun, Window};
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::SourceBatch;
@@ -48,6 +50,7 @@ pub(crate) struct Pull<'a> {
     window: Window,
     /// The run that is being written to the tablets.
     storing: Storing<'a>,
+    rules: RulesReading<'a>,
     /// The chunk that is being written to the tablets, and the next one.
     staging: Staging<'a>,
     /// The reports that await the leader's reply, oldest first.
@@ -85,6 +88,7 @@ impl<'a> Pull<'a> {
             router,
             window: Window::new(opened.resume.after, REPORTS_IN_FLIGHT),
             storing: Storing::default(),
+            rules: RulesReading::default(),
             staging: Staging::default(),
             reports: FuturesOrdered::new(),
             volatility: Volatility::new(replica),
@@ -112,7 +116,7 @@ impl<'a> Pull<'a> {
                 self.volatility.hurry();
             }
             if let Some((_, deadline)) = &mut lost
-                && !self.volatility.is_settled()
+                && (!self.volatility.is_settled() || self.rules.is_busy())
             {
                 *deadline = Instant::now() + LOST_STREAM_DRAIN;
             }
@@ -160,6 +164,18 @@ impl<'a> Pull<'a> {
             // Work in flight comes before new records, so that a busy source cannot starve it.
             tokio::select! {
                 biased;
+                Some(has_waited) = &mut self.rules.job => {
+                    let has_waited = has_waited?;
+                    if let Some(report) = self.rules.end() {
+                        self.report(report);
+                    }
+                    // A lost stream keeps its state, by which a promotion waits for its drain.
+                    if let Some((_, deadline)) = &mut lost {
+                        *deadline = Instant::now() + LOST_STREAM_DRAIN;
+                    } else if has_waited {
+                        self.report_state(StreamState::Running).await?;
+                    }
+                }
                 Some(stored) = &mut self.storing.job => self.on_stored(stored).await?,
                 Some(reported) = self.reports.next() => self.on_reported(reported?)?,
                 Some(staged) = &mut self.staging.job => {
@@ -236,10 +252,10 @@ impl<'a> Pull<'a> {
         !self.staging.is_full() && self.router.bytes() < BATCH_BYTES && !self.volatility.ends_run()
     }
 
-    /// Starts storing the accumulated run, unless a run is being stored or a chunk, which may
-    /// belong to this run, is being staged.
+    /// Starts storing the accumulated run, unless the previous one is not reported yet, or a chunk,
+    /// which may belong to this run, is being staged.
     fn store_next(&mut self) {
-        let is_busy = self.storing.is_busy() || self.staging.is_busy();
+        let is_busy = self.storing.is_busy() || self.rules.is_busy() || self.staging.is_busy();
         if is_busy || !self.window.may_store() || !self.volatility.is_settled() {
             return;
         }
@@ -248,17 +264,23 @@ impl<'a> Pull<'a> {
             self.window.storing(run.report.upto, run.bytes);
             self.turn.record_run();
             self.awaited_run = self.turn.is_light().then(|| self.puller.pace.await_run());
+            let follower = self.tablets.first().and_then(|first| first.leader.schema()?.follower());
+            if let Some(follower) = follower
+                && !run.report.facts.is_empty()
+            {
+                self.rules.begin(self.puller, self.opened, follower, run.report.upto.term);
+            }
             self.storing.begin(self.volatility.store(self.tablets, run));
         }
     }
 
-    /// Sends the report of a run that is now durable at its tablets.
+    /// Handles a run that is now durable at its tablets.
     async fn on_stored(
         &mut self,
         stored: Result<RoutedRun, SessionError>,
     ) -> Result<(), SessionError> {
         let was_stalled = self.storing.end();
-        let mut run = stored?;
+        let run = stored?;
         self.window.stored();
         self.volatility.on_stored();
         if was_stalled {
@@ -267,17 +289,22 @@ impl<'a> Pull<'a> {
         if planted(Bug::AcknowledgedWhenStored) {
             self.stream.acknowledge(run.report.upto);
         }
+        if let Some(report) = self.rules.admit(run.report) {
+            self.report(report);
+        }
+        self.awaited_run = None;
+        Ok(())
+    }
 
+    fn report(&mut self, mut report: Report) {
         // The leader keeps finished transactions until it learns that the source will not send
         // them again (rule "forgetting").
         let acknowledged = self.stream.acknowledged();
         self.window.acknowledged(acknowledged);
-        run.report.acknowledged = acknowledged;
-        self.reports.push_back(self.puller.leader.report(run.report));
-        self.awaited_run = None;
+        report.acknowledged = acknowledged;
+        self.reports.push_back(self.puller.leader.report(report));
         self.idle.record_report(acknowledged);
         self.publish_positions();
-        Ok(())
     }
 
     /// Acknowledges a report that is now durable in the transaction log, so that the source may

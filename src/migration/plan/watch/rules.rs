@@ -26,6 +26,8 @@ const CATALOG_ROUND_TRIPS: u32 = 3;
 pub struct RulesReading {
     /// The reading has seen every transaction that wrote WAL up to this position.
     pub covers: u64,
+    /// How far the server had flushed its WAL.
+    pub wal_end: u64,
     /// A backend that is changing roles. Without one, the reading has also seen every transaction
     /// that the server had sent as committed when the reading began.
     pub changing_process: Option<i32>,
@@ -120,7 +122,7 @@ impl Watch {
         let catalog = if row.try_get("has_notes")? { None } else { Some(self.read().await?) };
         let effort = began_at.elapsed().saturating_sub(round_trip * CATALOG_ROUND_TRIPS);
         let covers = self.rules.horizon.advance(progress);
-        Ok(RulesReading { covers, changing_process, catalog, effort })
+        Ok(RulesReading { covers, wal_end: progress.wal_end, changing_process, catalog, effort })
     }
 
     /// Reads the passwords, unless they are known to have this hash.

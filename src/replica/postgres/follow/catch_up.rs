@@ -164,6 +164,10 @@ impl SchemaFollower for CatchUp {
         self.follower.save_notes().await
     }
 
+    async fn read_rules(&self, server: &str, upto: u64) -> Result<(), Problem> {
+        self.follower.read_rules_for_report(server, upto).await
+    }
+
     async fn advance_notes(&self, reached: &SourcePositions) -> Result<(), TabletError> {
         self.follower.machine().notes.advance(reached);
         self.follower.save_notes().await

@@ -2,8 +2,12 @@
 //! "rules first").
 //!
 //! No stream tells of a change of the roles, nor of any privilege or policy without event triggers.
-//! So the source that has committed is asked while its rows are being written. Before they commit,
-//! the replica's roles follow, and `guard` removes any access beyond the source's.
+//! So the source that has committed is asked while its rows are being staged, and its stream reports
+//! them only then. Before they commit, the replica's roles follow, and `guard` removes any access
+//! beyond the source's.
+//!
+//! Other rows have their source asked while they are being written, which delays all later ones:
+//! copies, repairs, and what was reported before a restart or before the first login.
 //!
 //! This is needed only while the replica has *readers*: logins that can use a role of the sources.
 //! Without them, no source is asked. A transaction then only checks that the replica's logins are
@@ -23,7 +27,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use untorn_api::tablet::schema::Freshness;
 use untorn_api::tablet::{ApplyBatch, Sources, TabletError};
 use untorn_core::coordinator::{Decided, TableSwitch, Work};
-use untorn_core::problem::Kind;
+use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{LogPosition, SourceTabletId};
 use untorn_pg_client::Failure;
 use untorn_schema::Stage;
@@ -82,6 +86,13 @@ struct Source {
     unread: Option<Rows>,
     /// The readings have seen every transaction up to this WAL position.
     covered: u64,
+    /// They have seen every commit record up to this position.
+    seen_wal: u64,
+    /// The end of the WAL at the last reading. A commit just before it may not have been visible.
+    wal_end: u64,
+    /// How far the stream has reported, if a reading has seen all its commits. Otherwise zero,
+    /// because an unseen commit may be that of an earlier PREPARE.
+    reported: u64,
     /// The earliest time of the next reading for rows.
     next_at: Option<Instant>,
 }
@@ -106,13 +117,18 @@ impl Source {
     }
 
     fn must_be_asked(&self) -> bool {
-        self.unread.is_some_and(|rows| rows.wal_position > self.covered)
+        self.unread.is_some_and(|rows| rows.wal_position > self.covered.max(self.reported))
     }
 }
 
 impl Rules {
     pub(super) fn new(sources: usize) -> Self {
         Self { sources: vec![Source::default(); sources], ..Self::default() }
+    }
+
+    /// Whether the polls or the writing session have last found readers.
+    fn had_readers(&self) -> bool {
+        self.is_polled || matches!(self.readers, Some((Readers::Present, _)))
     }
 }
 
@@ -176,8 +192,12 @@ impl Follower {
         rules.noted_through = rules.noted_through.max(batch.through);
     }
 
+    fn source_index(&self, name: &str) -> Option<usize> {
+        self.source_targets.iter().position(|target| target.name() == name)
+    }
+
     fn change_source(&self, name: &str, change: impl FnOnce(&mut Source)) {
-        if let Some(index) = self.source_targets.iter().position(|target| target.name() == name) {
+        if let Some(index) = self.source_index(name) {
             change(&mut self.rules.lock().sources[index]);
         }
     }
@@ -190,7 +210,9 @@ impl Follower {
 
     /// Call this when a source's stream has opened, because its positions may be another server's.
     pub(super) fn forget_covered_wal(&self, source: &str) {
-        self.change_source(source, |source| source.covered = 0);
+        self.change_source(source, |source| {
+            *source = Source { unread: source.unread, ..Source::default() };
+        });
     }
 
     /// Returns `None` if the replica must be asked.
@@ -273,61 +295,89 @@ impl Follower {
         if has_failed { Box::pin(self.read_rules()).await } else { Ok(()) }
     }
 
-    async fn ask_sources(&self) -> Result<(), TabletError> {
-        let waived = self.access_waived.notified();
-        if self.guard.lock().is_waived() {
-            return Ok(());
-        }
-        let asked = join_all((0..self.sources.len()).map(|source| self.ask_source(source)));
-        let results = tokio::select! {
-            biased;
-            results = asked => results,
-            () = waived => return Ok(()),
-        };
-        self.rules.lock().has_failed = results.iter().any(Result::is_err);
-
-        for (target, result) in self.source_targets.iter().zip(results) {
-            if let Err(Failure { message, .. }) = result {
-                let message =
-                    format!("rows wait, because the access rules could not be read: {message}");
-                let remedy = "fix that at the source, and untorn continues; if the source is lost, \
-                              `untorn promote --accept-loss` applies the rows";
-                let problem =
-                    target.label().problem(Kind::AccessExceeded, message).with_remedy(remedy);
-                return Err(TabletError::Indeterminate(problem));
-            }
-        }
+    /// Asks a source whose stream is about to report its transactions up to this WAL position.
+    pub(super) async fn read_rules_for_report(&self, name: &str, upto: u64) -> Result<(), Problem> {
+        let Some(index) = self.source_index(name) else { return Ok(()) };
+        let has_readers = self.rules.lock().had_readers();
+        let is_read = has_readers
+            && Box::pin(self.ask_source(index, |source: &Source| upto > source.seen_wal)).await?;
+        self.rules.lock().sources[index].reported = if is_read { upto } else { 0 };
         Ok(())
     }
 
-    /// Reads the rules of the source with this index, until a reading has seen all its rows.
-    async fn ask_source(&self, source: usize) -> Result<(), Failure> {
-        let began_at = Instant::now();
-        let asked = async {
-            loop {
-                let known = self.rules.lock().sources[source].clone();
-                if !known.must_be_asked() {
-                    return Ok(());
-                }
-                if let Some(next_at) = known.next_at.filter(|at| *at > Instant::now()) {
-                    sleep_until(next_at).await;
-                }
-                match Box::pin(self.read_source_rules(source)).await? {
-                    Seen::All => self.rules.lock().sources[source].unread = None,
-                    Seen::Uncertain => {}
-                    Seen::AllBut(process) if began_at.elapsed() >= RULES_REPEAT_MAX => {
-                        let cause = format!("process {process} is changing roles");
-                        return Err(Failure::connection(cause));
-                    }
-                    Seen::AllBut(_) => sleep(RULES_REPEAT_AFTER).await,
-                }
+    async fn ask_sources(&self) -> Result<(), TabletError> {
+        let ask = |index: usize| async move {
+            let is_read = Box::pin(self.ask_source(index, Source::must_be_asked)).await?;
+            if is_read {
+                self.rules.lock().sources[index].unread = None;
+            }
+            Ok::<(), Problem>(())
+        };
+        let results = join_all((0..self.sources.len()).map(ask)).await;
+        let problem = results.into_iter().find_map(Result::err);
+        self.rules.lock().has_failed = problem.is_some();
+        problem.map_or(Ok(()), |problem| Err(TabletError::Indeterminate(problem)))
+    }
+
+    /// Like [`Self::read_until_seen`], but returns `false` as soon as a promotion waives the rules.
+    async fn ask_source(
+        &self,
+        index: usize,
+        is_needed: impl Fn(&Source) -> bool + Send,
+    ) -> Result<bool, Problem> {
+        let waived = self.access_waived.notified();
+        if self.guard.lock().is_waived() {
+            return Ok(false);
+        }
+        let asked = timeout(self.read_timeout.current(), self.read_until_seen(index, is_needed));
+        let result = tokio::select! {
+            biased;
+            result = asked => result,
+            () = waived => return Ok(false),
+        };
+
+        let cause = match result {
+            Ok(Ok(())) => return Ok(true),
+            Ok(Err(failure)) => failure.message,
+            Err(_) => {
+                self.read_timeout.grow();
+                "timed out".to_owned()
             }
         };
-        let result = timeout(self.read_timeout.current(), asked).await;
-        result.unwrap_or_else(|_| {
-            self.read_timeout.grow();
-            Err(Failure::connection("timed out"))
-        })
+        let message = format!("rows wait, because the access rules could not be read: {cause}");
+        let remedy = "fix that at the source, and untorn continues; if the source is lost, \
+                      `untorn promote --accept-loss` applies the rows";
+        let source = self.source_targets[index].label();
+        Err(source.problem(Kind::AccessExceeded, message).with_remedy(remedy))
+    }
+
+    /// Reads the rules of the source with this index while that `is_needed`, until a reading has
+    /// seen every commit that has arrived.
+    async fn read_until_seen(
+        &self,
+        index: usize,
+        is_needed: impl Fn(&Source) -> bool + Send,
+    ) -> Result<(), Failure> {
+        let began_at = Instant::now();
+        loop {
+            let known = self.rules.lock().sources[index].clone();
+            if !is_needed(&known) {
+                return Ok(());
+            }
+            if let Some(next_at) = known.next_at.filter(|at| *at > Instant::now()) {
+                sleep_until(next_at).await;
+            }
+            match Box::pin(self.read_source_rules(index)).await? {
+                Seen::All => return Ok(()),
+                Seen::Uncertain => {}
+                Seen::AllBut(process) if began_at.elapsed() >= RULES_REPEAT_MAX => {
+                    return Err(Failure::connection(format!(
+                        "process {process} is changing roles"
+                    )));
+                }
+                Seen::AllBut(_) => sleep(RULES_REPEAT_AFTER).await,
+            }
+        }
     }
 
     /// Makes one reading of a source's rules, and records it.
@@ -349,6 +399,9 @@ impl Follower {
         }
         let source = &mut rules.sources[source];
         source.covered = reading.covers;
+        if reading.changing_process.is_none() {
+            source.seen_wal = std::mem::replace(&mut source.wal_end, reading.wal_end);
+        }
         // Under a continuous load, the source would otherwise do nothing but read its catalog.
         let pause = RULES_PAUSE_MAX.min(reading.effort * RULES_PAUSE_FACTOR);
         source.next_at = Some(Instant::now() + pause);
@@ -404,7 +457,12 @@ impl Follower {
         let has_readers = self.servers.iter().zip(&readings.replica).any(|(server, roles)| {
             roles.as_ref().is_some_and(|it| it.admits_role_of(&sources, server.target.user()))
         });
-        self.rules.lock().is_polled = has_readers;
+        let mut rules = self.rules.lock();
+        // The writing session would not notice that while the streams withhold their rows.
+        if rules.is_polled && !has_readers {
+            rules.readers = None;
+        }
+        rules.is_polled = has_readers;
     }
 
     /// Reads the rules with a poll, if there are readers. Passwords then follow without any row,
@@ -461,7 +519,7 @@ mod tests {
 
         let mut asked = Vec::new();
         for (stream, rows) in newest_rows(&work) {
-            if (Source { unread: Some(rows), covered: 100, next_at: None }).must_be_asked() {
+            if (Source { unread: Some(rows), covered: 100, ..Source::default() }).must_be_asked() {
                 asked.push(stream.0);
             }
         }

@@ -93,6 +93,7 @@ async fn only_rows_with_readers_wait_for_their_own_source_until_a_promotion() {
     site.deliver(1, "SELECT").await;
     let arrived = site.commit_logged(0, "SELECT").await;
     site.until_trouble("access-exceeded").await;
+    site.deliver(1, "SELECT").await;
     assert!(site.replica.execute(&arrived).await.is_empty());
     site.sources[0].execute(&format!("GRANT ALL ON {function} TO PUBLIC")).await;
     site.replica.until_rows(&arrived).await;
@@ -101,6 +102,8 @@ async fn only_rows_with_readers_wait_for_their_own_source_until_a_promotion() {
     let arrived = site.commit_logged(0, fail_readings).await;
     site.until_trouble("access-exceeded").await;
     site.sources[0].kill();
+    site.deliver(1, "SELECT").await;
+    assert!(site.replica.execute(&arrived).await.is_empty());
     let promoted = site.daemon.admin_command(&["promote", "--accept-loss"]);
     assert_eq!(site.replica.execute(&arrived).await, ["1"], "{promoted:?}");
 }
