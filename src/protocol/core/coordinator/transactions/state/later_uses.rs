@@ -13,6 +13,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
+/// Debug builds check the bookmarks of lists up to this length. Each check scans the list, which
+/// would take quadratic time in a backlog.
+const CHECKED_USES_MAX: usize = 64;
+
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct LaterUses {
     ids: VecDeque<TransactionId>,
@@ -45,6 +49,10 @@ struct LastOpened {
 impl LaterUses {
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = TransactionId> {
         self.ids.iter().copied()
+    }
+
+    fn is_long(&self) -> bool {
+        self.ids.len() > CHECKED_USES_MAX
     }
 
     /// Returns the index of a use. The list is sorted, except for uses that were split off.
@@ -102,7 +110,7 @@ impl LaterUses {
             Some(last) if has_branch(&last.likely_use) => Some(last.likely_use),
             _ => return self.iter().rfind(has_branch),
         };
-        debug_assert_eq!(found, self.iter().rfind(has_branch));
+        debug_assert!(self.is_long() || found == self.iter().rfind(has_branch));
         found
     }
 
@@ -142,8 +150,9 @@ impl LaterUses {
         is_closed: impl Fn(&TransactionId) -> bool,
     ) -> impl Iterator<Item = TransactionId> {
         let from = self.index_after(after);
+        let is_long = self.is_long();
         let closed = self.bookmarks.closed.entry(stream).or_default();
-        debug_assert!(self.ids.range(..*closed).all(&is_closed));
+        debug_assert!(is_long || self.ids.range(..*closed).all(&is_closed));
         *closed += self.ids.range(*closed..).copied().take_while(is_closed).count();
         self.ids.range(from.max(*closed)..).copied()
     }
@@ -162,7 +171,7 @@ impl LaterUses {
     ) -> Option<&'t Transaction> {
         let from = self.bookmarks.ended;
         let to = self.index_of(id).unwrap_or(self.ids.len());
-        debug_assert!(self.ids.range(..from).all(|id| unended(all, *id).is_none()));
+        debug_assert!(self.is_long() || self.ids.range(..from).all(|id| unended(all, *id).is_none()));
         self.ids.range(from.min(to)..to).find_map(|id| unended(all, *id))
     }
 }
