@@ -9,10 +9,10 @@
 //! prepared there, and that U has committed on server B. All branches are prepared before any
 //! commits, so a branch of T on B precedes U's commit in B's stream.
 //!
-//! That takes U for one transaction. If its gid may not be unique, it therefore counts only if all
-//! its branches have committed, no gid is seen to be reused, and the servers' clocks do not
-//! contradict the order. Without evidence, transactions wait until memory is full, and are then
-//! decided under a hold (`stalls.rs`).
+//! That takes U for one transaction. If its gid may not be unique, it therefore counts only if T's
+//! gid is of that kind too, all its branches have committed, no gid is seen to be reused, and the
+//! servers' clocks do not contradict the order. Without evidence, transactions wait until memory is
+//! full, and are then decided under a hold (`stalls.rs`).
 
 use super::staging_limit::Pause;
 use super::state::{Branch, CommitState, Round, StartPhase, Transaction};
@@ -27,10 +27,10 @@ pub(super) struct Progress {
     /// Indexed by stream ID: a position that the other server had already written when this
     /// stream's server wrote its head.
     follows: Vec<OpId>,
+    /// The same, according to the gids that may not be unique.
+    seems_to_follow: Vec<OpId>,
     /// The latest time that the stream has carried, by its server's clock.
     time: HybridTime,
-    /// Whether `follows` relies on a gid that may not be unique.
-    is_guessed: bool,
     /// How many of its branches are in memory.
     branches: usize,
     /// How many of those branches are undecided.
@@ -39,9 +39,13 @@ pub(super) struct Progress {
 
 /// Returns the progress of every stream, indexed by its ID.
 fn progress(state: &CommitState) -> Vec<Progress> {
-    let follows = vec![OpId::ZERO; state.streams.len()];
-    let none =
-        Progress { follows, time: HybridTime::MIN, is_guessed: false, branches: 0, undecided: 0 };
+    let none = Progress {
+        follows: vec![OpId::ZERO; state.streams.len()],
+        seems_to_follow: vec![OpId::ZERO; state.streams.len()],
+        time: HybridTime::MIN,
+        branches: 0,
+        undecided: 0,
+    };
     let may_confuse_uses = state.may_confuse_uses();
     let mut all = vec![none; state.streams.len()];
     for transaction @ Transaction { branches, commit, decision, .. } in state.transactions.iter() {
@@ -65,7 +69,8 @@ fn progress(state: &CommitState) -> Vec<Progress> {
             if !branch.ended || commit.is_none() || is_guessed && is_doubtful() {
                 continue;
             }
-            progress.is_guessed |= is_guessed;
+            let positions =
+                if is_guessed { &mut progress.seems_to_follow } else { &mut progress.follows };
 
             // This branch has committed, so the stream follows every PREPARE of its transaction.
             // Not all positions show that: a PREPARE from before the slot arrives at the position
@@ -73,7 +78,7 @@ fn progress(state: &CommitState) -> Vec<Progress> {
             let prepared =
                 branches.iter().filter(|b| !b.ended || b.opened.term < b.last_position.term);
             for other in prepared {
-                let follows = &mut progress.follows[other.stream.0 as usize];
+                let follows = &mut positions[other.stream.0 as usize];
                 *follows = other.opened.max(*follows);
             }
         }
@@ -90,14 +95,16 @@ fn behind(state: &CommitState, round: &Round) -> impl Iterator<Item = SourceTabl
 impl Progress {
     /// Whether this stream has carried its branch of a committed transaction, if there is one.
     fn has_passed(&self, stream: SourceTabletId, transaction: &Transaction) -> bool {
-        let is_plausible = !self.is_guessed
-            || transaction.commit.as_ref().is_some_and(|commit| self.time > commit.time);
+        let is_plausible = transaction.guess.is_some()
+            && transaction.commit.as_ref().is_some_and(|commit| self.time > commit.time);
 
         // Either the branch has committed in this very stream, or this stream follows a position
         // after its commit on another server (T and U in the module documentation).
         let follows = |branch: &Branch| {
+            let index = branch.stream.0 as usize;
             branch.stream == stream
-                || is_plausible && branch.last_position < self.follows[branch.stream.0 as usize]
+                || branch.last_position < self.follows[index]
+                || is_plausible && branch.last_position < self.seems_to_follow[index]
         };
         let mut branches = transaction.branches.iter();
         if !transaction.is_guessed() {
