@@ -500,7 +500,7 @@ mod tests {
             let transaction = TransactionId(13);
             let at = OpId::new(14, 15);
             let part = MarkedPart { number: 0, transaction, stream: STREAM, at };
-            state.commits.markers.add_part(&marker, part, &mut state.commits.agenda);
+            state.commits.markers.add_part(&marker, part, true, &mut state.commits.agenda);
         }),
         (10, |state| {
             let transaction = LocalTransactionId { time: time(16), node: Epoch(17) };

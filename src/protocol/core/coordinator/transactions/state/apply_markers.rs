@@ -2,7 +2,7 @@
 //! parts are abandoned, or a group commits. `markers` keeps track of the parts.
 
 use super::{CommitState, Marked, MarkedPart, MarkerError, WorkItem};
-use crate::coordinator::log::Outcome;
+use crate::coordinator::log::{CLOCKS_UNRELATED, Outcome};
 use crate::record::{HybridTime, Marker, OpId, SourceTabletId, SourceTransactionId, TransactionId};
 
 impl CommitState {
@@ -25,9 +25,14 @@ impl CommitState {
             self.wake_all();
         }
 
+        // In the entries of untorn 0.5 and earlier, every repeated part was decided on its own.
+        let may_reuse_id = self.clock_skew_micros == CLOCKS_UNRELATED
+            && self.transactions.get(transaction).is_some_and(|found| !found.is_bare());
+
         // `add_part` takes the part's number from the marker.
         let part = MarkedPart { number: 0, transaction, stream, at };
-        if let Some((error, message)) = self.markers.add_part(marker, part, &mut self.agenda) {
+        let error = self.markers.add_part(marker, part, may_reuse_id, &mut self.agenda);
+        if let Some((error, message)) = error {
             self.agenda
                 .marker_errors
                 .push_back((error, format!("transaction {source}: {message}")));

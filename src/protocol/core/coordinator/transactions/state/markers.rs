@@ -5,8 +5,10 @@
 //! or when the missing parts are abandoned. Until then its parts wait; after that they wait for
 //! each other, and so are decided together (`groups.rs`).
 //!
-//! The ID of a closed transaction is remembered for a while. A part that arrives with such an ID,
-//! or with a duplicate part number, is treated as a standalone transaction.
+//! The ID of a closed transaction is remembered for a while. A part that arrives after its ID was
+//! abandoned is treated as a standalone transaction. One that has arrived before opens another
+//! *use* of the ID, and each part joins the oldest use that lacks its number. Only a repeated part
+//! without writes stands alone, because an application that retries a commit sends those.
 
 use super::recent_ids::RecentIds;
 use super::{Agenda, Marked, MarkedPart, MarkerError};
@@ -14,7 +16,7 @@ use crate::planted::{Bug, planted};
 use crate::record::{Marker, TransactionId};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The undecided marked transactions. They are numbered from 1, in order of first arrival.
 #[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
@@ -23,15 +25,56 @@ pub(crate) struct Markers {
     last_number: u64,
     /// The transactions that still lack a part, by number.
     open: BTreeMap<u64, Marked>,
-    /// Their numbers, by the ID in their markers.
-    open_by_id: BTreeMap<String, u64>,
+    open_by_id: OpenUses,
     /// The transactions that wait only for their decision, by number.
     closed: BTreeMap<u64, Marked>,
     by_part: BTreeMap<TransactionId, PartOf>,
-    /// The IDs that recently got all their parts. A further part is a duplicate.
+    /// The IDs that recently got all their parts. A further part is repeated.
     completed: RecentIds,
     /// The IDs that were recently given up. A further part is late.
     abandoned: RecentIds,
+}
+
+/// The numbers of the open transactions by the ID in their markers, oldest first. Snapshots store
+/// them as pairs, like the map of the releases that had one number for each ID.
+#[derive(Clone, Debug, Default, Hash, PartialEq, Serialize, Deserialize)]
+#[serde(from = "Vec<(String, u64)>", into = "Vec<(String, u64)>")]
+struct OpenUses(BTreeMap<String, VecDeque<u64>>);
+
+impl OpenUses {
+    fn push(&mut self, id: String, number: u64) {
+        self.0.entry(id).or_default().push_back(number);
+    }
+
+    fn remove(&mut self, id: &str, number: u64) {
+        let Some(uses) = self.0.get_mut(id) else { return };
+        if let Ok(index) = uses.binary_search(&number) {
+            uses.remove(index);
+        }
+        if uses.is_empty() {
+            self.0.remove(id);
+        }
+    }
+}
+
+impl From<Vec<(String, u64)>> for OpenUses {
+    fn from(pairs: Vec<(String, u64)>) -> Self {
+        let mut all = Self::default();
+        for (id, number) in pairs {
+            all.push(id, number);
+        }
+        all
+    }
+}
+
+impl From<OpenUses> for Vec<(String, u64)> {
+    fn from(all: OpenUses) -> Self {
+        let mut pairs = Self::new();
+        for (id, uses) in all.0 {
+            pairs.extend(uses.into_iter().map(|number| (id.clone(), number)));
+        }
+        pairs
+    }
 }
 
 /// The marked transactions that one single-server transaction is a part of.
@@ -90,10 +133,12 @@ impl Markers {
     }
 
     /// Adds a part, taking its number from its marker. Returns the error in the marker, if any.
+    /// If the part is repeated, it opens another use of its ID only with `may_reuse_id`.
     pub(crate) fn add_part(
         &mut self,
         marker: &Marker,
         part: MarkedPart,
+        may_reuse_id: bool,
         agenda: &mut Agenda,
     ) -> Option<(MarkerError, String)> {
         let (id, number, of) = match marker {
@@ -112,31 +157,31 @@ impl Markers {
         let report = |error, what: &str| {
             Some((error, format!("part {number} of {of} of marked transaction {id:?} {what}")))
         };
-        let twice = || {
-            report(
-                MarkerError::Twice,
-                "arrived twice and becomes visible on its own; give each transaction a unique id",
-            )
+        let twice = |effect: &str| {
+            let what = format!("arrived twice and {effect}; give each transaction a unique id");
+            report(MarkerError::Twice, &what)
         };
 
-        let sequence = match self.open_by_id.get(id) {
-            Some(sequence) => *sequence,
-            None if self.completed.contains(id) => return twice(),
-            None if self.abandoned.contains(id) => {
-                return report(MarkerError::Late, "arrived late and becomes visible on its own");
-            }
-            None => self.begin(Some(id), of),
-        };
-        let marked = self.open.get_mut(&sequence)?;
-        if marked.has_part(number) {
-            return twice();
+        let lacking = self.use_without(id, number);
+        let is_open = self.open_by_id.0.contains_key(id);
+        if !is_open && self.abandoned.contains(id) {
+            return report(MarkerError::Late, "arrived late and becomes visible on its own");
         }
+        let is_repeated = lacking.is_none() && (is_open || self.completed.contains(id));
+        if is_repeated && (!may_reuse_id || self.is_marked_as(part.transaction, id, number)) {
+            return twice("becomes visible on its own");
+        }
+        let sequence = lacking.unwrap_or_else(|| self.begin(Some(id), of));
+        let marked = self.open.get_mut(&sequence)?;
 
         // If the parts disagree, wait for the largest count, so that nothing is shown too early.
         let is_count_valid = marked.expected_parts == of && (1..=of).contains(&number);
         marked.expected_parts = marked.expected_parts.max(of).max(number);
         let awaited = marked.expected_parts;
         self.add(sequence, MarkedPart { number, ..part }, agenda);
+        if is_repeated {
+            return twice("waits for other parts of its own");
+        }
         if is_count_valid {
             return None;
         }
@@ -148,6 +193,23 @@ impl Markers {
         report(MarkerError::Wrong, &what)
     }
 
+    /// Returns the oldest open use of an ID that lacks the part with this number.
+    fn use_without(&self, id: &str, number: u32) -> Option<u64> {
+        let uses = self.open_by_id.0.get(id)?;
+        // The uses get each part in their order, so those that have it come first.
+        let has_part = |sequence: &u64| self.open.get(sequence).is_some_and(|m| m.has_part(number));
+        uses.get(uses.partition_point(has_part)).copied()
+    }
+
+    /// Whether a transaction has carried this marker already.
+    fn is_marked_as(&self, transaction: TransactionId, id: &str, number: u32) -> bool {
+        let is_same = |part: &MarkedPart| part.transaction == transaction && part.number == number;
+        let sequences = self.by_part.get(&transaction).into_iter().flat_map(|part| &part.numbers);
+        sequences
+            .filter_map(|sequence| self.open.get(sequence).or_else(|| self.closed.get(sequence)))
+            .any(|marked| marked.id.as_deref() == Some(id) && marked.parts.iter().any(is_same))
+    }
+
     /// Opens a marked transaction, and returns its number.
     fn begin(&mut self, id: Option<&String>, expected_parts: u32) -> u64 {
         self.last_number += 1;
@@ -156,7 +218,7 @@ impl Markers {
             Marked { id: id.cloned(), expected_parts, parts: SmallVec::new() },
         );
         if let Some(id) = id {
-            self.open_by_id.insert(id.clone(), self.last_number);
+            self.open_by_id.push(id.clone(), self.last_number);
         }
         self.last_number
     }
@@ -194,7 +256,7 @@ impl Markers {
     fn close(&mut self, sequence: u64, agenda: &mut Agenda) {
         let Some(marked) = self.open.remove(&sequence) else { return };
         if let Some(id) = &marked.id {
-            self.open_by_id.remove(id);
+            self.open_by_id.remove(id, sequence);
             if marked.is_complete() {
                 self.completed.push(id);
             } else {
@@ -220,5 +282,20 @@ impl Markers {
                 agenda.evicted.push_marked(marked);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::codec::encode_payload_into;
+
+    #[test]
+    fn the_open_ids_of_an_earlier_snapshot_are_read() {
+        let stored = BTreeMap::from([("x".to_owned(), 7_u64), ("y".to_owned(), 3)]);
+        let mut bytes = Vec::new();
+        encode_payload_into(&stored, &mut bytes).unwrap();
+        let read: OpenUses = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(Vec::from(read), Vec::from_iter(stored));
     }
 }
