@@ -171,7 +171,9 @@ impl LaterUses {
     ) -> Option<&'t Transaction> {
         let from = self.bookmarks.ended;
         let to = self.index_of(id).unwrap_or(self.ids.len());
-        debug_assert!(self.is_long() || self.ids.range(..from).all(|id| unended(all, *id).is_none()));
+        debug_assert!(
+            self.is_long() || self.ids.range(..from).all(|id| unended(all, *id).is_none())
+        );
         self.ids.range(from.min(to)..to).find_map(|id| unended(all, *id))
     }
 }
