@@ -9,6 +9,7 @@ use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::digits::Digits;
 use crate::tables::info::TableInfo;
 use tokio_postgres::error::SqlState;
+use untorn_core::pg_text::array::TextArray;
 use untorn_pg_client::Failure;
 use untorn_schema::repairs;
 
@@ -34,6 +35,8 @@ pub(crate) fn widening_sql(changes: &Changes) -> String {
 pub(crate) enum SilentLimit {
     /// A `varchar(n)` loses its excess spaces.
     Length(usize),
+    /// So does each element of a `varchar(n)[]`.
+    ElementLength(usize),
     /// A number or a time is rounded.
     Digits(Digits),
 }
@@ -42,7 +45,10 @@ impl SilentLimit {
     /// Returns the limit of the column at `index`, if it has one.
     pub(crate) fn of(info: &TableInfo, index: usize) -> Option<Self> {
         match info.exact_types.get(index)?.strip_prefix("character varying(") {
-            Some(length) => length.strip_suffix(')')?.parse().ok().map(Self::Length),
+            Some(rest) => match rest.split_once(')')? {
+                (length, "") => length.parse().ok().map(Self::Length),
+                (length, _) => length.parse().ok().map(Self::ElementLength),
+            },
             None => Digits::of_column(info, index).map(Self::Digits),
         }
     }
@@ -51,15 +57,17 @@ impl SilentLimit {
     pub(crate) fn check(self, info: &TableInfo, index: usize, text: &[u8]) -> Result<(), Failure> {
         let column = &info.columns[index].name;
         let sql_type = &info.exact_types[index];
+        let too_long = || {
+            let message = format!("value too long for column {column} of type {sql_type}");
+            Failure::new(SqlState::STRING_DATA_RIGHT_TRUNCATION.code(), message)
+        };
         match self {
-            Self::Length(limit) if loses_spaces(text, limit) => Err(Failure::new(
-                SqlState::STRING_DATA_RIGHT_TRUNCATION.code(),
-                format!("value too long for column {column} of type {sql_type}"),
-            )),
+            Self::Length(limit) if loses_spaces(text, limit) => Err(too_long()),
+            Self::ElementLength(limit) if element_loses_spaces(text, limit) => Err(too_long()),
             Self::Digits(digits) if !digits.preserves(text) => {
                 Err(digits.rejection(column, sql_type))
             }
-            Self::Length(_) | Self::Digits(_) => Ok(()),
+            Self::Length(_) | Self::ElementLength(_) | Self::Digits(_) => Ok(()),
         }
     }
 }
@@ -71,6 +79,19 @@ fn loses_spaces(text: &[u8], limit: usize) -> bool {
     text.len() > limit
         && text.ends_with(b" ")
         && String::from_utf8_lossy(text).chars().count() > limit
+}
+
+/// Like [`loses_spaces`], for the elements of an array.
+fn element_loses_spaces(text: &[u8], limit: usize) -> bool {
+    // An element with spaces is in quotes, so few arrays must be parsed.
+    text.windows(2).any(|pair| pair == b" \"")
+        && elements(&String::from_utf8_lossy(text)).iter().any(|it| loses_spaces(it.as_bytes(), limit))
+}
+
+/// Returns an array's elements except NULL, or none if the server will reject its text.
+fn elements(text: &str) -> Vec<String> {
+    let elements = TextArray::parse(text, usize::MAX).map(|array| array.elements);
+    elements.unwrap_or_default().into_iter().flatten().collect()
 }
 
 /// Rejects the values that the server would change. Moved rows must be among the puts.
@@ -109,6 +130,11 @@ fn widening_statements(rows: &ColumnarRows) -> impl Iterator<Item = String> {
 
 /// Returns a wider type if the type `exact` cannot store this value.
 fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
+    if let Some(element_type) = exact.strip_suffix("[]") {
+        let is_too_long = |it: &String| wider_type(element_type, it) == Some("varchar");
+        return elements(text).iter().any(is_too_long).then_some("varchar[]");
+    }
+
     // Split a type such as `numeric(5,2)` into its name and its modifiers.
     let (name, precision) =
         exact.strip_suffix(')').and_then(|exact| exact.split_once('(')).unwrap_or((exact, ""));

@@ -207,3 +207,23 @@ async fn a_narrower_domain_truncates_nothing() {
     site.until("a rejection", |status| status.to_string().contains("value too long").then_some(()))
         .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_narrower_array_loses_no_spaces() {
+    let mut site = Site::uncached(Setup {
+        replica_keys: "direct_copy_from = '0'",
+        ..Setup::new(Variant::Manual)
+    })
+    .await;
+    site.at_replica("CREATE TABLE t (id int PRIMARY KEY, codes varchar(3)[])").await;
+    site.at_source(
+        r#"CREATE TABLE t (id int PRIMARY KEY, codes varchar(9)[]); CREATE PUBLICATION untorn FOR ALL TABLES;
+         INSERT INTO t VALUES (1, '{a,"abc   "}'), (2, NULL), (3, '{NULL}')"#,
+    )
+    .await;
+    site.start();
+    site.until("a rejection", |status| status.to_string().contains("value too long").then_some(()))
+        .await;
+    site.at_replica("ALTER TABLE t ALTER codes TYPE varchar(9)[]").await;
+    site.green("a column that is wide enough").await;
+}

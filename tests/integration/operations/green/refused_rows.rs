@@ -35,7 +35,8 @@ async fn a_value_does_not_fit() {
     site.everywhere(
         "CREATE SCHEMA kinds; CREATE TYPE kinds.size AS ENUM ('small');
          CREATE TABLE shirts (id int PRIMARY KEY, size kinds.size);
-         CREATE TABLE codes (id int PRIMARY KEY, code varchar(3)); CREATE TABLE padded (LIKE codes INCLUDING ALL)",
+         CREATE TABLE codes (id int PRIMARY KEY, code varchar(3)); CREATE TABLE padded (LIKE codes INCLUDING ALL);
+         CREATE TABLE lists (id int PRIMARY KEY, codes varchar(3)[])",
     )
     .await;
     site.at_source("CREATE PUBLICATION untorn FOR ALL TABLES").await;
@@ -58,6 +59,12 @@ async fn a_value_does_not_fit() {
     )
     .await;
     fix_refused(&mut site, "public.padded").await;
+
+    site.at_source(
+        r#"ALTER TABLE lists ALTER codes TYPE varchar[]; INSERT INTO lists VALUES (1, '{a,"abc   "}')"#,
+    )
+    .await;
+    fix_refused(&mut site, "public.lists").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -302,6 +302,10 @@ impl CopyTable {
             Some(SilentLimit::Length(limit)) => format!(
                 "CASE WHEN pg_catalog.length({text}) > {limit} THEN {text} || '.' ELSE {text} END"
             ),
+            Some(SilentLimit::ElementLength(limit)) => format!(
+                "CASE WHEN {value}::varchar({limit})[] = {value} IS NOT FALSE THEN {value} \
+                 ELSE ARRAY[pg_catalog.repeat('.', {limit} + 1)]::{wanted} END"
+            ),
             Some(SilentLimit::Digits(digits)) => {
                 let is_changed = digits.changes_sql(&value, &self.info.exact_types[index]);
                 format!(
