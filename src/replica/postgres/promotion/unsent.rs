@@ -161,8 +161,9 @@ fn report_without_follower(unsent: &[UnsentData], report: &mut Report) {
         }
         if let Some(table) = unlogged_tables.first() {
             let count = unlogged_tables.len();
-            report.warnings.push(format!(
-                "not replicated from {server}: unlogged tables: {count}, such as {table}"
+            report.risks.push(format!(
+                "the unlogged tables of {server} ({count}, such as {table}) cannot be copied without \
+                 replica.follow_schema; make them LOGGED, exclude them, or add --accept-loss"
             ));
         }
     }

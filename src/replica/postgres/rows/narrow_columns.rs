@@ -85,7 +85,9 @@ fn loses_spaces(text: &[u8], limit: usize) -> bool {
 fn element_loses_spaces(text: &[u8], limit: usize) -> bool {
     // An element with spaces is in quotes, so few arrays must be parsed.
     text.windows(2).any(|pair| pair == b" \"")
-        && elements(&String::from_utf8_lossy(text)).iter().any(|it| loses_spaces(it.as_bytes(), limit))
+        && elements(&String::from_utf8_lossy(text))
+            .iter()
+            .any(|it| loses_spaces(it.as_bytes(), limit))
 }
 
 /// Returns an array's elements except NULL, or none if the server will reject its text.

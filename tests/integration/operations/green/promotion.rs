@@ -283,7 +283,10 @@ async fn applications_cannot_write_until_the_promotion() {
     site.daemon.until_status("both triggers", is_guarded).await;
     assert_rejected().await;
 
-    promote(&site, "--accept-loss", 0);
+    // A replica whose schema does not follow gets no unlogged rows.
+    site.at_source("CREATE UNLOGGED TABLE carts AS SELECT 1 AS id").await;
+    let report = promote(&site, "--accept-loss", 0);
+    assert!(report["risks"].to_string().contains("such as public.carts"), "{report}");
     application.batch_execute(OPEN_ACCOUNT).await.unwrap();
 }
 
