@@ -16,10 +16,10 @@ use crate::names::Bound;
 use crate::object::{Facts, Id, Kind, Object, Schema, extension_as_parent};
 use crate::own::Saved;
 use crate::partitions::mirrors;
+use crate::replaced_columns::is_suspended;
 use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, ObjectScope, SchemaInputs};
 use crate::selection::Selection;
-use crate::tokens::{pieces, tokens};
 use crate::translation;
 use crate::type_names::TypeNames;
 use crate::weak_forms::{Probe, is_left_to_promotion, is_plain_index, plain_index_id};
@@ -41,8 +41,7 @@ pub struct Difference {
     /// another version of an extension, and a column order on which no definition depends.
     pub harmless: bool,
     /// The quoted table and column, if readers get other values from that column than at a source.
-    /// This happens if the replica generates the column differently, or if a view shows the column
-    /// for the rows of a server that lacks it.
+    /// This happens if the replica generates the column differently.
     #[serde(skip)]
     pub incomplete: Option<(String, String)>,
     /// Whether the sources differ from each other, as they do while they migrate one by one.
@@ -308,7 +307,10 @@ impl<'a> Comparer<'a> {
 
     /// Returns how an object differs among the sources or at the replica, or `None` if it does not.
     fn examine_source_object(&self, id: &Id, variants: &Variants<'_>) -> Option<Finding> {
-        if let Some(cause) = self.disagreement(id, variants) {
+        if let Some(mut cause) = self.disagreement(id, variants) {
+            if self.replica.get(id).is_some_and(is_suspended) {
+                cause += ", and is suspended until they agree, because it reads a replaced column";
+            }
             // Servers that share a table give its sequences different values on purpose.
             let is_sequence = id.kind == Kind::Sequence || id.is_identity();
             let harmless = is_sequence || matches!(id.kind, Kind::Version | Kind::Detail);
@@ -539,13 +541,9 @@ impl<'a> Comparer<'a> {
 
     /// Returns the value of [`Difference::incomplete`] for an object that differs.
     fn incomplete_column(&self, id: &Id) -> Option<(String, String)> {
-        if id.kind == Kind::Generated
-            && let Some(variants) = self.variants.get(id)
-            && variants.iter().any(|(_, object)| !self.replica.has_like(id, object))
-        {
-            return Some((id.parent.clone(), id.name.clone()));
-        }
-        unfilled_column_of(id, self.sources, self.replica)
+        let is_incomplete = id.kind == Kind::Generated
+            && self.variants.get(id)?.iter().any(|(_, object)| !self.replica.has_like(id, object));
+        is_incomplete.then(|| (id.parent.clone(), id.name.clone()))
     }
 }
 
@@ -574,28 +572,6 @@ fn user_of_row_type<'a>(catalog: &'a Catalog, table: &str) -> Option<&'a Id> {
         _ => false,
     };
     catalog.objects().find(|(id, object)| has_type(id, object)).map(|(id, _)| id)
-}
-
-/// Finds a column that the replica's view uses, although a source that has the view lacks the
-/// column. Returns the names of the table and the column.
-fn unfilled_column_of(
-    view: &Id,
-    sources: &SourceSchemas,
-    replica: &Schema,
-) -> Option<(String, String)> {
-    if view.kind != Kind::View {
-        return None;
-    }
-    let definition = &replica.get(view)?.definition;
-    let words: BTreeSet<&str> = pieces(definition).collect();
-    let mut columns = tokens(definition).flat_map(|table| replica.of_kind(table, Kind::Column));
-    let (column, _) = columns.find(|(column, _)| {
-        let lacks = |schema: &Arc<Schema>| {
-            schema.has(view) && schema.has_parent_of(column) && !schema.has(column)
-        };
-        words.contains(&*column.name) && sources.values().any(lacks)
-    })?;
-    Some((column.parent.clone(), column.name.clone()))
 }
 
 fn has_parent_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {

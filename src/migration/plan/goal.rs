@@ -27,6 +27,7 @@ use crate::merge::{
 use crate::object::{Id, Kind, Object, Schema};
 use crate::outline::Runner;
 use crate::partitions::mirrors;
+use crate::replaced_columns::{Version, suspended};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -187,6 +188,7 @@ impl Situation<'_> {
                     self.withhold_defaults(&mut goal, name, copy, is_new);
                 }
                 self.widen_for_copies(&mut goal.schema, tables);
+                self.suspend_views(&mut goal.schema, tables);
                 if *defers_indexes {
                     self.defer_indexes(&mut goal.schema);
                 }
@@ -290,6 +292,28 @@ impl Situation<'_> {
                     copy.is_none_or(|copy| copy.may_have_type(&id.name, wanted.base_type_name()));
                 needs_both_types.then(|| as_text(known))
             });
+        }
+    }
+
+    /// Suspends the outdated views that may read the wrong column of a copy. The migration that
+    /// follows the copy may have to wait, and a source's catalog may be ahead of it.
+    fn suspend_views(&self, goal: &mut Schema, copies: &BTreeMap<String, CopiedTable>) {
+        if self.sources.len() < 2 {
+            return;
+        }
+        for (id, view) in self.replica.of_kind("", Kind::View) {
+            let known = Version { id, object: view, schema: self.replica };
+            let mut versions = self
+                .sources
+                .values()
+                .filter_map(|schema| Some(Version { id, object: schema.get(id)?, schema }));
+            let mut tables = copies.keys().flat_map(|name| self.replica.lineage(name));
+            if self.is_outdated(id, view)
+                && tables.any(|table| view.mentions(table))
+                && versions.any(|version| known.substitutes_column(version))
+            {
+                goal.put(id, &suspended(id, view));
+            }
         }
     }
 

@@ -11,7 +11,8 @@
 //!    A [`translation`] moves it to schemas of its own, and removes its excluded columns.
 //! 2. `scope` selects the objects that may differ at the replica. The other steps see only those.
 //! 3. `names`, `type_names` and `constraint_names` give the sources' objects the replica's names,
-//!    `union` adds the views over all tenants, and `merge` combines them.
+//!    `union` adds the views over all tenants, and `merge` combines them. `replaced_columns`
+//!    suspends a view that would read the wrong column for some source's rows.
 //! 4. `goal` chooses how much of that the replica may have now. A catalog is read later than the
 //!    rows that are being applied, so this is everything only once the replica has caught up.
 //! 5. `steps` chooses the statements (`ddl`) that lead to the goal, and `migrate` runs them.
@@ -65,6 +66,7 @@ mod partitions;
 mod printing;
 mod renames;
 pub mod repairs;
+mod replaced_columns;
 pub mod roles;
 mod scope;
 mod selection;

@@ -18,6 +18,7 @@
 
 use crate::access::grants;
 use crate::object::{Aspect, Facts, Id, Kind, Object, Schema};
+use crate::replaced_columns::{self, reads_columns};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -84,7 +85,7 @@ pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
     for (id, variants) in variants(sources) {
         if let Some((_, object)) = variants.iter().find(|variant| !is_trusted(variant)) {
             merged.untrusted.put(id, object);
-        } else if let Some(object) = choose(id, &variants, &parents, replica) {
+        } else if let Some(object) = choose(id, &variants, sources, &parents, replica) {
             merged.wanted.0.insert(id.clone(), object);
         }
     }
@@ -95,6 +96,7 @@ pub(crate) fn merge(sources: &SourceSchemas, replica: &Schema) -> Merged {
 fn choose(
     id: &Id,
     variants: &Variants<'_>,
+    sources: &SourceSchemas,
     parents: &Parents<'_>,
     replica: &Schema,
 ) -> Option<Object> {
@@ -139,6 +141,9 @@ fn choose(
         if parents.of(id).any(|(_, schema)| schema.has(&row_security) && !schema.has(id)) {
             return None;
         }
+    }
+    if reads_columns(id.kind) && !objects().all(|object| object.is_like(first)) {
+        return replaced_columns::choose(id, variants, sources, replica);
     }
     // The replica keeps its definition for as long as any server has the same.
     Some(objects().find(|object| replica.has_like(id, object)).unwrap_or(first).clone())

@@ -12,6 +12,7 @@ use crate::ledger::Ledger;
 use crate::merge::merge;
 use crate::object::{Id, Kind};
 use crate::partitions::mirrors;
+use crate::replaced_columns::is_suspended;
 use crate::scope::{Extent, ObjectScope, SchemaInputs};
 use std::collections::BTreeSet;
 use untorn_pg_client::{Failure, Sql};
@@ -22,7 +23,8 @@ pub struct MovedRows {
     /// Whether a table must be dropped. Deleting its rows has the same effect, and blocks no
     /// reader.
     pub drops_table: bool,
-    /// Whether a column must be dropped, or a partition or child attached or detached.
+    /// Whether a column must be dropped, a partition or child attached or detached, or a view
+    /// suspended.
     pub alters_table: bool,
 }
 
@@ -65,5 +67,12 @@ pub async fn moved_rows(
         !replica.has(id) && !mirrors::has_mirror(replica, id) && replica.has_named(&id.parent)
     });
     moved.alters_table |= mirrors::links(replica).iter().any(|link| !merged.wanted.has(link));
+
+    // Find the views that would read the wrong column of newer rows.
+    moved.alters_table |= merged.wanted.of_kind("", Kind::View).any(|(id, view)| {
+        is_suspended(view)
+            && is_possible(&id)
+            && replica.get(id).is_some_and(|known| !is_suspended(known))
+    });
     Ok(moved)
 }

@@ -16,6 +16,7 @@ use crate::merge::SourceSchemas;
 use crate::names::{Bound, OtherNames, bind};
 use crate::object::{Aspect, Facts, Id, Kind, Schema};
 use crate::partitions::mirrors;
+use crate::replaced_columns::differing_readers;
 use crate::roles::RoleState;
 use crate::selection::Selection;
 use crate::steps::Build;
@@ -283,6 +284,7 @@ fn with_related(
     replica: &Catalog,
 ) -> BTreeSet<String> {
     names.extend(users_of_types(replica, &names));
+    let readers = differing_readers(&sources.catalogs);
     // A table brings its other names and its parents, which may in turn have more of both.
     loop {
         let tenants = union.map(|union| union.relatives(&names)).unwrap_or_default();
@@ -292,6 +294,7 @@ fn with_related(
                 related.extend(table.tables());
             }
         }
+        related.extend(readers.iter().filter(|set| !set.is_disjoint(&names)).flatten());
         for catalog in sources.catalogs_with(replica) {
             for (name, unit) in named(catalog, &names) {
                 related.extend(unit.objects.of_kind(name, Kind::Parent).map(|(id, _)| &id.name));

@@ -1,7 +1,7 @@
 //! `replica.follow_schema` for the objects other than tables: each changes as it did at the source.
 
 use crate::migrations::follow_schema::{self, until_followed};
-use crate::migrations::unreadable::AS_UNTORN;
+use crate::migrations::unreadable::{AS_UNTORN, assert_suspended};
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::{Postgres, replica_programs, source_programs};
@@ -405,36 +405,36 @@ async fn an_old_snapshot_at_the_replica_delays_only_a_concurrent_build() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_view_that_lacks_one_servers_values_is_reported() {
+async fn a_view_that_lacks_one_servers_values_is_suspended() {
     let sources = vec![Postgres::start().await, Postgres::start().await];
-    let schema = "CREATE TABLE t (id int PRIMARY KEY, price int, new_price bigint);
-        INSERT INTO t VALUES (inet_server_port(), 100, 100); CREATE VIEW v AS SELECT id, new_price AS price FROM t";
+    let schema = "CREATE TABLE t (id int PRIMARY KEY, price int, new_price bigint, fee int);
+        INSERT INTO t VALUES (inet_server_port(), 1, 100, 5); CREATE VIEW v AS SELECT id, new_price AS price FROM t;
+        CREATE VIEW charged AS SELECT id FROM t WHERE fee IS NOT NULL";
     let site = Site::start_with(sources, schema).await;
-    // The second server's view still reads a name that the first server has given up.
-    let swap = "ALTER TABLE t DROP price; ALTER TABLE t RENAME new_price TO price";
-    site.sources[0].execute(swap).await;
-    site.daemon
-        .until_status("the view", |status| {
-            status["replication"]["troubles"].to_string().contains("view")
-        })
-        .await;
-    assert_eq!(site.replica.execute("SELECT sum(price) FROM t").await, ["200"]);
-    site.sources[1].execute(swap).await;
-    until_followed(&site.daemon).await;
-    assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
+    site.replica.execute("CREATE VIEW own AS SELECT count(*) FROM v").await;
+    for replacement in [
+        // The second server's view still reads a name that the first server has given up.
+        "ALTER TABLE t DROP price; ALTER TABLE t RENAME new_price TO price",
+        // The first server's view moves to a column that the second server lacks.
+        "ALTER TABLE t ADD cents bigint; UPDATE t SET cents = price;
+         CREATE OR REPLACE VIEW v AS SELECT id, cents AS price FROM t; ALTER TABLE t DROP price",
+    ] {
+        site.sources[0].execute(replacement).await;
+        site.daemon.until_green();
+        assert_suspended(&site.replica, "SELECT sum(price) FROM v").await;
+        assert_suspended(&site.replica, "TABLE own").await;
+        site.sources[1].execute(replacement).await;
+        until_followed(&site.daemon).await;
+        assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
+        assert_eq!(site.replica.execute("TABLE own").await, ["2"]);
+    }
 
-    // Here, the first server's view moves to a column that the second server lacks.
-    let swap = "ALTER TABLE t ADD cents bigint; UPDATE t SET cents = price;
-        CREATE OR REPLACE VIEW v AS SELECT id, cents AS price FROM t; ALTER TABLE t DROP price";
-    site.sources[0].execute(swap).await;
-    site.daemon
-        .until_status("the view", |status| {
-            status["replication"]["troubles"].to_string().contains("view")
-        })
-        .await;
-    site.sources[1].execute(swap).await;
-    until_followed(&site.daemon).await;
-    assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
+    // A view that only gives up a dropped column suits both servers.
+    let removal = "CREATE OR REPLACE VIEW charged AS SELECT id FROM t; ALTER TABLE t DROP fee;
+        INSERT INTO t VALUES (1, 100)";
+    site.sources[0].execute(removal).await;
+    site.daemon.until_green();
+    assert_eq!(site.replica.execute("SELECT count(*) FROM charged").await, ["3"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

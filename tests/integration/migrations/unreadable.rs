@@ -18,6 +18,11 @@ pub async fn assert_unreadable(server: &Postgres, query: &str) {
     assert!(error.ends_with("is not replicated"), "{query}: {error}");
 }
 
+pub async fn assert_suspended(server: &Postgres, query: &str) {
+    let error = error_of(server, query).await;
+    assert!(error.contains("untorn has suspended this view"), "{query}: {error}");
+}
+
 fn promote(site: &Site, options: &[&str], is_success: bool) -> String {
     let output = site.daemon.admin_command(&[&["promote", "--yes"], options].concat());
     let text = output_text(&output);

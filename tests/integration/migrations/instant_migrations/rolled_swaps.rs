@@ -1,7 +1,9 @@
 //! A column's name passes to another column on one server after the other. Every row shows what its
-//! own server has under that name.
+//! own server has under that name, and what reads the column is right or raises an error.
 
 use crate::migrations::follow_schema::{Site, until_followed};
+use crate::migrations::unreadable::{assert_suspended, error_of};
+use std::collections::BTreeSet;
 
 const TABLES: &str = "
     CREATE TABLE keyed (id int PRIMARY KEY, x int NOT NULL CHECK (x = 1), y bigint);
@@ -35,6 +37,19 @@ impl Site {
         self.daemon.until_green();
         self.assert_rows(case).await;
         self.assert_verified(case).await;
+
+        // The view keeps reading the same column, whatever that is called.
+        let mut definitions = BTreeSet::new();
+        for source in &self.sources {
+            definitions.insert(source.execute("SELECT pg_get_viewdef('first')").await);
+        }
+        let query = "SELECT DISTINCT * FROM first";
+        if definitions.len() == 1 {
+            self.replica.until_rows("SELECT 1 WHERE pg_get_viewdef('first') !~ 'suspended'").await;
+            assert_eq!(self.replica.execute(query).await, ["1"], "{case}");
+        } else {
+            assert_suspended(&self.replica, query).await;
+        }
     }
 }
 
@@ -95,4 +110,48 @@ async fn a_server_that_lags_may_be_copied_or_migrate_in_another_way() {
         .await;
     site.write_everywhere().await;
     site.assert_names("another migration").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_else_that_reads_a_swapped_column_gives_a_wrong_result() {
+    let tables = "CREATE ROLE ann;
+        CREATE TABLE t (id int PRIMARY KEY, x int, y int, twice int GENERATED ALWAYS AS (2 * x) STORED);
+        INSERT INTO t VALUES (inet_server_port(), 1, 2), (-inet_server_port(), 3, 1);
+        CREATE INDEX ON t ((x + 1));
+        CREATE FUNCTION total() RETURNS bigint BEGIN ATOMIC SELECT sum(x) FROM t; END;
+        CREATE MATERIALIZED VIEW stored AS SELECT sum(x) FROM t;
+        CREATE VIEW checked WITH (check_option = local) AS SELECT id, x FROM t WHERE x = 1;
+        ALTER TABLE t ENABLE ROW LEVEL SECURITY; GRANT SELECT ON t TO ann;
+        CREATE POLICY ones ON t USING (x = 1)";
+    let site = Site::start(2, tables).await;
+    let swap = format!(
+        "{} INSERT INTO t VALUES (inet_server_port() + 100000, 2, 0)",
+        SWAP.replace('@', "t")
+    );
+    let expected = [
+        ("SELECT sum(twice) FROM t", "24"),
+        ("SELECT total()", "12"),
+        ("TABLE stored", "12"),
+        ("SELECT count(*) FROM checked WHERE id > 0", "2"),
+        ("SET ROLE ann; SELECT count(*) FROM t WHERE id > 0", "2"),
+    ];
+
+    site.sources[0].execute(&swap).await;
+    site.replica.until_rows("SELECT 1 FROM t HAVING count(*) = 5").await;
+    for (query, _) in expected {
+        error_of(&site.replica, query).await;
+    }
+    assert_eq!(site.replica.execute("SELECT count(*) FROM t WHERE x + 1 = 3").await, ["1"]);
+
+    // A migration that names only the view must leave it suspended.
+    site.sources[1].execute("COMMENT ON VIEW checked IS 'noted'").await;
+    site.replica.until_rows("SELECT 1 WHERE obj_description('checked'::regclass) = 'noted'").await;
+    assert_suspended(&site.replica, "TABLE checked").await;
+
+    site.sources[1].execute(&swap).await;
+    until_followed(&site.daemon).await;
+    site.replica.until_rows("SELECT 1 FROM pg_matviews WHERE ispopulated").await;
+    for (query, value) in expected {
+        assert_eq!(site.replica.execute(query).await, [value], "{query}");
+    }
 }
