@@ -237,6 +237,9 @@ async fn prepared_statements_follow_their_parameters_tables_and_times() {
         ["x"]
     );
     assert_eq!(failure(&ours, "TABLE pairs AS OF 'soon'").await, "22007");
+    let before_the_copy =
+        both.daemon.scan("public.pairs", "2020-01-01 00:00:00", "csv").unwrap_err();
+    assert!(before_the_copy.contains("has no data as of"), "{before_the_copy}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

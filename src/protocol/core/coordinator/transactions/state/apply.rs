@@ -154,6 +154,10 @@ impl CommitState {
     }
 
     fn apply_safe_time(&mut self, time: HybridTime) {
+        // Before the first safe time, the tables are empty, or only some of their copies are visible.
+        if self.safe.is_none() && self.commit_order != CommitOrder::CommonClock {
+            self.generation.gaps.push((HybridTime::MIN, time));
+        }
         self.safe = Some((self.position, time));
         self.last_time = self.last_time.max(time);
 

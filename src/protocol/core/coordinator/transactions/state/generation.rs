@@ -47,7 +47,7 @@ pub struct Generation {
     pub(crate) started_at: LogPosition,
     /// The entry that made this generation visible.
     pub(crate) visible_at: LogPosition,
-    /// The time ranges between generations, excluding both ends.
+    /// The time ranges before the first copy and between generations, excluding both ends.
     pub(crate) gaps: Vec<(HybridTime, HybridTime)>,
     /// Whether readers of the previous generation would miss a write.
     pub(crate) is_write_lost: bool,
