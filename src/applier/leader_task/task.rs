@@ -335,6 +335,7 @@ impl LeaderTask {
             Output::Apply { tablet, decided } => {
                 self.count_decision(tablet, &decided);
                 if let Some(outbox) = self.outboxes.get_mut(&tablet) {
+                    outbox.decisions.extend(self.coordinator.check_before(&decided));
                     outbox.decisions.push(decided);
                 }
             }

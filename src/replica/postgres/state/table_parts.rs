@@ -33,7 +33,7 @@ pub(crate) fn part_switches(work: &[Decided]) -> Vec<PartSwitch> {
     let switches = work.iter().filter_map(|Decided { position, work }| match work {
         Work::TableSwitch { stream, table, switch } => {
             let is_visible = match switch {
-                TableSwitch::Started { .. } => return None,
+                TableSwitch::Started { .. } | TableSwitch::Sent { .. } => return None,
                 TableSwitch::Visible { .. } => true,
                 TableSwitch::Hidden { .. } => false,
             };

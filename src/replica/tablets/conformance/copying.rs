@@ -85,6 +85,30 @@ pub async fn hides_a_table_until_it_is_copied_again(rig: Rig) {
     assert_eq!(rig.rows(LogPosition(6), Time(30)).await, pairs(&[("other", "1")]));
 }
 
+/// A restored directory may lack all of a copy's rows or its last ones, although it has every
+/// decision.
+pub async fn refuses_to_show_a_copy_that_it_lacks(rig: Rig) {
+    let rig = rig.announced().await;
+    let base = time(20);
+    rig.switch(S1, LogPosition(1), TableSwitch::Started { base }).await;
+    let show = async || {
+        let switches = [TableSwitch::Sent { base }, TableSwitch::Visible { base, time: time(30) }];
+        let work = switches.map(|switch| Decided {
+            position: LogPosition(2),
+            work: Work::TableSwitch { stream: S1, table: TABLE, switch },
+        });
+        rig.tablet().apply(decisions(After(1), UpTo(2), work.to_vec())).await
+    };
+
+    for (key, last) in [("a", MORE_FOLLOW), ("b", LAST_BATCH)] {
+        let refusal = show().await.unwrap_err().to_string();
+        assert!(refusal.contains("copied rows of table"), "{refusal}");
+        rig.copy(S1, Base(20), last, &[(key, "1")]).await;
+    }
+    show().await.unwrap();
+    assert_eq!(rig.rows(LogPosition(2), LATEST).await, pairs(&[("a", "1"), ("b", "1")]));
+}
+
 /// Copied rows need to be durable only once the last batch is acknowledged. After a restart, the
 /// next batch does not follow the tablet's row count and is rejected. The restarted copy is
 /// complete even if batches arrive twice.

@@ -126,6 +126,7 @@ pub fn output(state: &State, tablets: &[String], output: &Output) -> String {
                                 time(*from)
                             )
                         }
+                        TableSwitch::Sent { .. } => unreachable!("only the leader's task adds it"),
                         TableSwitch::Hidden { time: from } => {
                             format!("{tablet}: hide {part} from {}, {position}", time(*from))
                         }

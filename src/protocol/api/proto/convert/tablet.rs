@@ -50,7 +50,7 @@ impl From<Decided> for pb::Decided {
             Work::TableSwitch { stream, table, switch } => {
                 // The message has no field for the kind of switch; see `table_switch`.
                 let (base, time) = match switch {
-                    TableSwitch::Started { base } => (Some(base.to_u64()), None),
+                    TableSwitch::Started { base } | TableSwitch::Sent { base } => (Some(base.to_u64()), None),
                     TableSwitch::Visible { base, time } => {
                         (Some(base.to_u64()), Some(time.to_u64()))
                     }
@@ -61,6 +61,7 @@ impl From<Decided> for pb::Decided {
                     table: table.0,
                     base,
                     time,
+                    is_sent: matches!(switch, TableSwitch::Sent { .. }),
                 })
             }
             Work::Left { stream, retained } => {
@@ -113,6 +114,7 @@ fn table_switch(turn: &pb::TurnWork) -> Result<TableSwitch, Malformed> {
     let base = turn.base.map(HybridTime::from_u64);
     let time = turn.time.map(HybridTime::from_u64);
     match (base, time) {
+        (Some(base), None) if turn.is_sent => Ok(TableSwitch::Sent { base }),
         (Some(base), None) => Ok(TableSwitch::Started { base }),
         (Some(base), Some(time)) => Ok(TableSwitch::Visible { base, time }),
         (None, Some(time)) => Ok(TableSwitch::Hidden { time }),

@@ -381,6 +381,9 @@ pub struct TurnWork {
     /// The hybrid time at which the change takes effect. Absent: the copy is in progress.
     #[prost(uint64, optional, tag = "4")]
     pub time: ::core::option::Option<u64>,
+    /// Whether all rows of the copy in progress were sent. A tablet that lacks any refuses the batch.
+    #[prost(bool, tag = "5")]
+    pub is_sent: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CommitWork {

@@ -11,7 +11,7 @@ use super::distributed;
 use super::replacing::{ReadyCopy, parts, was_visible};
 use crate::coordinator::log::{Awaited, CommitOrder, CopyState, Item};
 use crate::coordinator::tables::{PublishedTable, Reading, TableItem};
-use crate::coordinator::transactions::state::{Refused, StreamRecord};
+use crate::coordinator::transactions::state::{Decided, Refused, StreamRecord, TableSwitch, Work};
 use crate::coordinator::{Coordinator, Promise};
 use crate::planted::{Bug, planted};
 use crate::record::{Epoch, HybridTime, OpId, SourceTabletId, TableId};
@@ -28,6 +28,24 @@ impl Coordinator {
     #[must_use]
     pub fn is_read_directly(&self) -> bool {
         self.settings.read_directly
+    }
+
+    /// Returns the check that a tablet must pass before this decision, if that shows copied rows.
+    /// They do not pass through the log, so no position reveals that a restored directory lacks
+    /// them. A tablet cannot check by itself, because a copy without rows may send nothing.
+    #[must_use]
+    pub fn check_before(&self, decided: &Decided) -> Option<Decided> {
+        let Work::TableSwitch { stream, table, switch: TableSwitch::Visible { base, .. } } =
+            decided.work
+        else {
+            return None;
+        };
+        let state = self.state();
+        let copy = state.table_copy(stream, &state.tables.get(table)?.name)?;
+        let has_rows =
+            matches!(copy.state, CopyState::Done { base: done, rows: 1.., .. } if done == base);
+        let work = Work::TableSwitch { stream, table, switch: TableSwitch::Sent { base } };
+        (has_rows && !self.is_read_directly()).then_some(Decided { position: decided.position, work })
     }
 
     /// Records that a stream's slot exists and carries what commits after `start`. Its tables are

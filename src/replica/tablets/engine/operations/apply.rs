@@ -100,7 +100,9 @@ impl<S: Store> TabletState<S> {
                     self.wal.recopy(step)?;
                 }
                 self.switch(step, position, part, *switch)?;
-                if batch.one_writer && !matches!(switch, TableSwitch::Started { .. }) {
+                let is_switched =
+                    matches!(switch, TableSwitch::Visible { .. } | TableSwitch::Hidden { .. });
+                if batch.one_writer && is_switched {
                     self.note_switched_rows(*table);
                 }
                 // Later decisions must see the switch.
@@ -197,7 +199,7 @@ impl<S: Store> TabletState<S> {
         one_writer: bool,
     ) -> bool {
         match switch {
-            TableSwitch::Started { .. } => false,
+            TableSwitch::Started { .. } | TableSwitch::Sent { .. } => false,
             TableSwitch::Visible { .. } => true,
             TableSwitch::Hidden { .. } => {
                 !one_writer || self.shared.truncations().is_visible(table, stream)

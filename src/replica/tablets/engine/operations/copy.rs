@@ -16,7 +16,7 @@ use crate::format::{ActiveCopy, StoredSwitch, encode};
 use crate::keys;
 use crate::store::{Space, Store, StoreBatch};
 use std::sync::Arc;
-use untorn_api::tablet::{CopyBatch, Result};
+use untorn_api::tablet::{CopyBatch, Result, TabletError};
 use untorn_core::coordinator::TableSwitch;
 use untorn_core::mvcc::SwitchAt;
 use untorn_core::planted::{Bug, planted};
@@ -159,6 +159,7 @@ impl<S: Store> TabletState<S> {
     ) -> Result {
         match switch {
             TableSwitch::Started { base } => self.begin_copy(step, part, base),
+            TableSwitch::Sent { base } => self.check_has_rows(part, base),
             TableSwitch::Visible { base, time } => {
                 self.switch_to(step, part, SwitchAt { position, time, base: Some(base) })
             }
@@ -169,6 +170,21 @@ impl<S: Store> TabletState<S> {
                 self.switch_to(step, part, SwitchAt { position, time, base: None })
             }
         }
+    }
+
+    /// Fails if the copy with this base is in progress, and its last batch has not arrived.
+    fn check_has_rows(&self, part: TablePart, base: HybridTime) -> Result {
+        // A later copy that has also overtaken this one's start has replaced the record of its end.
+        let is_missing = self.copies.is_partial(part) && !self.copies.has_early(part);
+        if !is_missing || self.copies.base(part) != Some(base) {
+            return Ok(());
+        }
+        let (table, _) = part;
+        let message = format!(
+            "copied rows of table {table} are missing: the tablet lost acknowledged writes; restore \
+             its most recent data directory, or reinitialize"
+        );
+        Err(TabletError::Refused(message.into()))
     }
 
     /// Starts the copy with this base, and abandons any earlier attempt.

@@ -104,7 +104,7 @@ impl<S: Store> StagedCopies for Engine<S> {
 fn rank_in_entry(work: &Work) -> u8 {
     match work {
         Work::TableSwitch { switch, .. } => match switch {
-            TableSwitch::Started { .. } => 0,
+            TableSwitch::Started { .. } | TableSwitch::Sent { .. } => 0,
             TableSwitch::Visible { .. } | TableSwitch::Hidden { .. } => 2,
         },
         Work::Commit { .. }

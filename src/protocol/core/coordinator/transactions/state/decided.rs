@@ -96,6 +96,9 @@ pub enum TableSwitch {
     Visible { base: HybridTime, time: HybridTime },
     /// From this position and time on, nothing is visible.
     Hidden { time: HybridTime },
+    /// No change: all rows of the copy with this base were sent, and a tablet that lacks them must
+    /// refuse. It is never stored ([`crate::coordinator::Coordinator::check_before`]).
+    Sent { base: HybridTime },
 }
 
 /// A unit of work, and the log position of the decision that created it.
