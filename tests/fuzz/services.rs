@@ -304,7 +304,13 @@ fn apply() -> Vec<u8> {
         tablets: vec![0],
     };
     let discard = pb::DiscardWork { branches: vec![pb::BranchId { stream: 0, opened: op_id(4) }] };
-    let switch = pb::TurnWork { stream: 0, table: 1, base: Some(2 << 20), time: Some(3 << 20), is_sent: false };
+    let switch = pb::TurnWork {
+        stream: 0,
+        table: 1,
+        base: Some(2 << 20),
+        time: Some(3 << 20),
+        is_sent: false,
+    };
     let left = pb::LeftWork { stream: 0, kept: vec![branch()] };
     use pb::decided::Work;
     let works =

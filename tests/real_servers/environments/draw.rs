@@ -10,7 +10,7 @@ use super::invariants::{self, Transfer};
 use super::operations::{self, ADDITIONS, Effect, MIGRATIONS, Operation, WRITES};
 use super::table::Table;
 use super::writer::Writer;
-use super::{partitions, servers};
+use super::{divergence, partitions, servers};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
@@ -54,6 +54,7 @@ pub fn history(environment: Environment, seed: u64) -> Vec<Step> {
     drawing.prepare_sources();
     drawing.create_tables();
     invariants::create(&mut drawing.writer, PERIODS);
+    divergence::create(&mut drawing.writer);
     drawing.install();
     for period in 1..=PERIODS {
         drawing.period(period);
@@ -114,9 +115,8 @@ impl Drawing {
             writer.run(servers::KEPT_TABLES);
         }
         if environment.upgraded != Upgraded::Neither {
-            if environment.publication != Publication::AllTables {
-                writer.run("ALTER PUBLICATION untorn ADD TABLE kept_1");
-            }
+            writer.other_views.push("materialized_kept".to_owned());
+            operations::publish(writer, "kept_1");
             for source in writer.sources() {
                 writer.run_at(source, format!("INSERT INTO kept_1 VALUES ({source} + 1)"));
             }
@@ -199,6 +199,7 @@ impl Drawing {
         let start = self.writer.steps.len();
         self.has_prepared = false;
         invariants::change_cache(&mut self.writer);
+        divergence::change(&mut self.writer);
         for _ in 0..self.writer.random.random_range(1..=2) {
             self.transaction();
         }
@@ -262,9 +263,7 @@ impl Drawing {
         self.end_overlaps();
         // The replica's materialized views may have newer rows than an earlier refresh has seen.
         let mut views = Vec::from_iter(self.tables.iter().flat_map(|table| table.views.clone()));
-        if self.writer.environment.upgraded != Upgraded::Neither {
-            views.push("materialized_kept".to_owned());
-        }
+        views.extend_from_slice(&self.writer.other_views);
         for view in views.iter().filter(|view| view.starts_with("materialized")) {
             self.writer.run(format!("REFRESH MATERIALIZED VIEW {view}"));
         }

@@ -7,14 +7,9 @@
 
 use super::environment::{Gids, Members, Publication, Unlogged};
 use super::history::{ADMINISTRATOR, APPLICATION, Step};
+use super::operations::publish;
 use super::writer::Writer;
 use rand::seq::SliceRandom;
-
-fn publish(writer: &mut Writer, table: &str) {
-    if writer.environment.publication != Publication::AllTables {
-        writer.run(format!("ALTER PUBLICATION untorn ADD TABLE {table}"));
-    }
-}
 
 /// Creates the tables, and so many roles that can lose their membership.
 pub fn create(writer: &mut Writer, members: usize) {

@@ -5,6 +5,7 @@
 //! in the seed's environment. `--trace` prints each step, and always the daemon's log.
 
 mod covering;
+mod divergence;
 mod draw;
 mod environment;
 mod history;

@@ -29,6 +29,7 @@ pub const ADDITIONS: &[Operation] = &[insert, add_column, rename_column, add_sec
 /// A history prefers some of these groups, so that their operations meet in one transaction.
 pub const MIGRATIONS: &[&[Operation]] = &[
     &[add_column, drop_column, rename_column, replace_column, rewrite_column],
+    &[swap_columns, undo_swap, undo_swap, undo_rename, undo_table_rename],
     &[add_generated, drop_column, replace_column, replace_generated, drop_expression],
     &[add_secret, rename_secret, rename_secret, drop_secret, derive_from_secret, add_tenant],
     &[add_and_drop_secret],
@@ -169,6 +170,51 @@ pub fn rename_column(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
     let at = pick_column(writer, table, is_ordinary)?;
     let name = writer.free_name(table)?;
     rename(writer, table, at, name.to_owned())
+}
+
+fn swap_columns(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
+    let first = pick_column(writer, table, is_ordinary)?;
+    let second = pick_column(writer, table, is_ordinary).filter(|at| *at != first)?;
+    let names = [first, second].map(|at| table.columns[at].name.clone());
+    assign_names(writer, table, [first, second].into_iter().zip(names.into_iter().rev()).collect());
+    DONE
+}
+
+/// Gives columns new names, which others of them may have now.
+fn assign_names(writer: &mut Writer, table: &mut Table, names: Vec<(usize, String)>) {
+    for (at, _) in names.iter().skip(1) {
+        rename(writer, table, *at, format!("aside_{at}"));
+    }
+    for (at, name) in names {
+        rename(writer, table, at, name);
+    }
+}
+
+/// Writes rows under other names, and then restores the old ones, so that no catalog shows a change.
+fn undo(writer: &mut Writer, table: &mut Table, renaming: Operation) -> Option<Effect> {
+    let before = table.clone();
+    renaming(writer, table)?;
+    insert(writer, table);
+    if table.name != before.name {
+        alter(writer, table, &format!("RENAME TO {}", before.name));
+        table.name = before.name;
+    }
+    let names = before.columns.into_iter().map(|column| column.name).enumerate();
+    let changed = names.filter(|(at, name)| table.columns[*at].name != *name).collect();
+    assign_names(writer, table, changed);
+    DONE
+}
+
+fn undo_swap(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
+    undo(writer, table, swap_columns)
+}
+
+fn undo_rename(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
+    undo(writer, table, rename_column)
+}
+
+fn undo_table_rename(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
+    undo(writer, table, rename_table)
 }
 
 fn rewrite_column(writer: &mut Writer, table: &mut Table) -> Option<Effect> {
@@ -312,6 +358,13 @@ pub fn create(writer: &mut Writer, table: &Table) {
     }
     if let Some(sql) = table.publish_sql() {
         writer.run(sql);
+    }
+}
+
+/// Publishes a table whole.
+pub fn publish(writer: &mut Writer, table: &str) {
+    if writer.environment.publication != Publication::AllTables {
+        writer.run(format!("ALTER PUBLICATION untorn ADD TABLE {table}"));
     }
 }
 

@@ -1,7 +1,7 @@
 //! The oracle: runs the same queries at the sources and at the replica, as a reader would. It takes
 //! the relations from the sources' catalogs, so it does not depend on the model of the history.
 
-use super::environment::{Bounds, Members, Sources};
+use super::environment::{Bounds, Sources};
 use super::servers::{SOURCE_NAMES, Servers};
 use super::table::LABEL;
 use crate::twin::names::Names;
@@ -9,6 +9,14 @@ use std::collections::BTreeMap;
 use tokio_postgres::Client;
 use untorn_support::compare::{self, CANONICAL_FORMAT, Row};
 use untorn_support::postgres::{Postgres, execute};
+
+/// The members who may read the table `#`.
+const READERS: &str = "SELECT rolname FROM pg_roles \
+    WHERE rolname ~ '^member_' AND has_table_privilege(oid, to_regclass('#'), 'SELECT')";
+
+/// The constraints in the schema of the table `#` that only one source has validated.
+const RULES: &str = "SELECT conname FROM pg_constraint JOIN pg_class c ON relnamespace = connamespace \
+    WHERE conname ~ '^rule_' AND c.oid = '#'::regclass";
 
 /// When a query must have the same result at the replica.
 #[derive(Clone, Copy, PartialEq)]
@@ -94,12 +102,6 @@ fn definitions(relation: &Relation, names: Names) -> Vec<String> {
     queries.iter().map(|rows| format!("SELECT EXISTS (SELECT FROM {rows})")).collect()
 }
 
-/// Returns a query for the members who may read a table.
-fn readers_of(table: &str) -> String {
-    let may_read = format!("has_table_privilege(oid, '{table}', 'SELECT')");
-    format!("SELECT rolname FROM pg_roles WHERE rolname ~ '^member_' AND {may_read}")
-}
-
 impl Expected {
     /// Reads the first `count` sources, which must be idle.
     pub async fn read(servers: &Servers, count: usize) -> Self {
@@ -124,9 +126,10 @@ impl Expected {
         settings += &format!("SET LOCAL search_path = {first}, public; ");
 
         let session = connect(&servers.sources[source]).await;
-        if environment.members == Members::Leaving {
-            let rows = compare::rows(&session, &readers_of("public.notes")).await.unwrap();
-            self.entry(readers_of(&names.at_replica("public.notes")), Due::Eventually).rows = rows;
+        // These give the same result at every shard.
+        for (query, table) in [(READERS, "public.notes"), (RULES, "public.posts")] {
+            let rows = compare::rows(&session, &query.replace('#', table)).await.unwrap();
+            self.entry(query.replace('#', &names.at_replica(table)), Due::Eventually).rows = rows;
         }
         for relation in relations(&session).await {
             // While the shards' bounds differ, only the parent says where a row belongs.

@@ -24,6 +24,8 @@ pub struct Writer {
     /// Whether a source has yet to be added, whose past untorn will never learn.
     pub lacks_source: bool,
     pub is_cache_logged: bool,
+    /// The views that belong to no drawn table.
+    pub other_views: Vec<String>,
     serial: u32,
     rows: u32,
 }
@@ -39,6 +41,7 @@ impl Writer {
             session: APPLICATION,
             lacks_source: false,
             is_cache_logged: false,
+            other_views: Vec::new(),
             serial: 0,
             rows: 1,
         }

@@ -50,7 +50,9 @@ impl From<Decided> for pb::Decided {
             Work::TableSwitch { stream, table, switch } => {
                 // The message has no field for the kind of switch; see `table_switch`.
                 let (base, time) = match switch {
-                    TableSwitch::Started { base } | TableSwitch::Sent { base } => (Some(base.to_u64()), None),
+                    TableSwitch::Started { base } | TableSwitch::Sent { base } => {
+                        (Some(base.to_u64()), None)
+                    }
                     TableSwitch::Visible { base, time } => {
                         (Some(base.to_u64()), Some(time.to_u64()))
                     }

@@ -45,7 +45,8 @@ impl Coordinator {
         let has_rows =
             matches!(copy.state, CopyState::Done { base: done, rows: 1.., .. } if done == base);
         let work = Work::TableSwitch { stream, table, switch: TableSwitch::Sent { base } };
-        (has_rows && !self.is_read_directly()).then_some(Decided { position: decided.position, work })
+        (has_rows && !self.is_read_directly())
+            .then_some(Decided { position: decided.position, work })
     }
 
     /// Records that a stream's slot exists and carries what commits after `start`. Its tables are
