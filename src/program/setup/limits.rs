@@ -29,6 +29,10 @@ pub const INIT_SEQUENCE_GAP_MIN: i128 = 100_000;
 /// equal sequences, are among the lowest.
 pub const INIT_SAMPLED_ROWS: usize = 1_000;
 
+/// How many tables' rows `untorn init` requests in one round trip. They take about 5 MB for each
+/// shard.
+pub const INIT_TABLES_SAMPLED_AT_ONCE: usize = 32;
+
 /// How many tables a refusal of `untorn init` names. The user has to decide about each.
 pub const INIT_REFUSED_TABLES_PRINTED: usize = 30;
 

@@ -7,7 +7,7 @@ use super::context::Context;
 use super::shards::unless_locked;
 use super::survey::open;
 use crate::error::SetupError;
-use crate::limits::INIT_SAMPLED_ROWS;
+use crate::limits::{INIT_SAMPLED_ROWS, INIT_TABLES_SAMPLED_AT_ONCE};
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::default_times::IS_DEFAULT_TIME;
@@ -78,6 +78,9 @@ impl Overlap {
 
 /// A shard's session, with its tables by their names in the configuration.
 struct Shard {
+    target: Target,
+    /// Whether this run adds the shard.
+    is_new: bool,
     sql: Sql,
     tables: BTreeMap<String, Table>,
 }
@@ -85,6 +88,7 @@ struct Shard {
 impl Shard {
     async fn open(
         target: &Target,
+        is_new: bool,
         rules: &TableRules,
         context: &Context<'_>,
     ) -> Result<Self, Failure> {
@@ -106,12 +110,12 @@ impl Shard {
             };
             tables.insert(replicated, table);
         }
-        Ok(Self { sql, tables })
+        Ok(Self { target: target.clone(), is_new, sql, tables })
     }
 
     /// Reads a table's first rows. Only these `columns` are compared.
     async fn read(
-        &mut self,
+        &self,
         name: &str,
         columns: &BTreeSet<String>,
         times: &BTreeSet<String>,
@@ -128,7 +132,7 @@ impl Shard {
              FROM (SELECT * FROM ONLY {} AS t ORDER BY {key} LIMIT {INIT_SAMPLED_ROWS}) AS t",
             table.quoted
         );
-        for row in unless_locked(self.sql.query(&query, &[]).await)? {
+        for row in unless_locked(self.sql.query_typed(&query, &[]).await)? {
             rows.insert(row.try_get("key")?, (row.try_get("hash")?, row.try_get("times")?));
         }
         Ok(rows)
@@ -149,32 +153,44 @@ pub(super) async fn compare(
     let rules = context.table_patterns.rules();
     let mut shards = Vec::new();
     for target in group {
-        let shard = Shard::open(target, &rules, context).await;
+        let shard = Shard::open(target, is_new(target), &rules, context).await;
         shards.push(shard.map_err(|failure| SetupError::at(target, failure.message))?);
     }
 
     let names = BTreeSet::from_iter(shards.iter().flat_map(|shard| shard.tables.keys().cloned()));
+    let names = Vec::from_iter(names.into_iter().filter(|name| is_wanted(name)));
     let mut overlaps = BTreeMap::new();
-    for name in names.into_iter().filter(|name| is_wanted(name)) {
-        let tables = Vec::from_iter(shards.iter().filter_map(|shard| shard.tables.get(&name)));
-        if tables.len() < 2 {
-            continue;
-        }
-        // During a migration, the shards have different columns.
-        let mut columns = BTreeSet::from_iter(tables[0].columns.iter().cloned());
-        columns.retain(|column| tables.iter().all(|table| table.columns.contains(column)));
-        let times = BTreeSet::from_iter(tables.iter().flat_map(|it| it.default_times.clone()));
 
-        // The shards are read at the same time, because each table costs round trips.
-        let reads = shards.iter_mut().map(|shard| shard.read(&name, &columns, &times));
-        let mut samples = Vec::new();
-        for (target, rows) in group.iter().zip(join_all(reads).await) {
-            let rows = rows.map_err(|failure| SetupError::at(target, failure.message))?;
-            samples.push(Sample { is_new: is_new(target), rows });
+    // The queries of a chunk are pipelined, so that it costs one round trip.
+    for chunk in names.chunks(INIT_TABLES_SAMPLED_AT_ONCE) {
+        let found = join_all(chunk.iter().map(|name| compare_table(&shards, name))).await;
+        for (name, overlap) in chunk.iter().zip(found) {
+            if let Some(overlap) = overlap? {
+                overlaps.insert(name.clone(), overlap);
+            }
         }
-        overlaps.insert(name, Overlap::of(&samples));
     }
     Ok(overlaps)
+}
+
+/// Reads a table on all shards at once. Returns `None` unless several of them may have rows in it.
+async fn compare_table(shards: &[Shard], name: &str) -> Result<Option<Overlap>, SetupError> {
+    let tables = Vec::from_iter(shards.iter().filter_map(|shard| shard.tables.get(name)));
+    if tables.len() < 2 {
+        return Ok(None);
+    }
+    // During a migration, the shards have different columns.
+    let mut columns = BTreeSet::from_iter(tables[0].columns.iter().cloned());
+    columns.retain(|column| tables.iter().all(|table| table.columns.contains(column)));
+    let times = BTreeSet::from_iter(tables.iter().flat_map(|it| it.default_times.clone()));
+
+    let found = join_all(shards.iter().map(|shard| shard.read(name, &columns, &times))).await;
+    let mut samples = Vec::new();
+    for (shard, rows) in shards.iter().zip(found) {
+        let rows = rows.map_err(|failure| SetupError::at(&shard.target, failure.message))?;
+        samples.push(Sample { is_new: shard.is_new, rows });
+    }
+    Ok(Some(Overlap::of(&samples)))
 }
 
 #[cfg(test)]

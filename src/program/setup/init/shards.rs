@@ -8,10 +8,12 @@ use super::report::listed;
 use super::survey::open;
 use crate::error::SetupError;
 use crate::limits::INIT_SEQUENCE_GAP_MIN;
+use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
+use tokio_postgres::types::Type;
 use untorn_core::record::split_table_name;
-use untorn_pg_client::{Failure, Target};
+use untorn_pg_client::{Failure, Sql, Target};
 use untorn_source::postgres::TableRules;
 
 /// The tables in which frameworks record their migrations. The shards have the same keys there, but
@@ -110,6 +112,22 @@ struct KeySequence {
     next_key_query: Option<String>,
 }
 
+impl KeySequence {
+    /// Lets the series begin at the table's first key above `lowest`, if it is far beyond that.
+    async fn skip_unused_values(&mut self, sql: &Sql, lowest: i64) -> Result<(), Failure> {
+        let Self { series, next_key_query: Some(query), .. } = self else { return Ok(()) };
+        if series.is_descending || series.last <= i128::from(lowest) + INIT_SEQUENCE_GAP_MIN {
+            return Ok(());
+        }
+        let rows = sql.query_typed(query, &[(&lowest, Type::INT8)]).await;
+        if let Some(row) = unless_locked(rows)?.pop() {
+            let key: Option<i64> = row.try_get("key")?;
+            series.first = key.map_or(series.last, i128::from).min(series.last);
+        }
+        Ok(())
+    }
+}
+
 /// Whether two shards' sequences collide, of which `counts` accepts at least one by its server.
 fn any_two_collide(sequences: &[KeySequence], counts: impl Fn(&str) -> bool) -> bool {
     for (index, one) in sequences.iter().enumerate() {
@@ -168,7 +186,8 @@ impl Shards {
     /// Lets each of a shard's colliding series begin at the first key that another shard could
     /// still reach. A sequence does not show that `setval` has moved it to a range of its own.
     async fn skip_unused_values(&mut self, target: &Target) -> Result<(), Failure> {
-        let mut sql = open(target).await?;
+        let sql = open(target).await?;
+        let mut queries = Vec::new();
         for sequences in self.sequences.values_mut() {
             let lowest = sequences.iter().map(|sequence| sequence.series.last).min();
             let Some(lowest) = lowest.and_then(|lowest| i64::try_from(lowest).ok()) else {
@@ -178,18 +197,12 @@ impl Shards {
                 continue;
             }
             let own = sequences.iter_mut().find(|sequence| sequence.server == target.name());
-            let Some(KeySequence { series, next_key_query: Some(query), .. }) = own else {
-                continue;
-            };
-            if series.is_descending || series.last <= i128::from(lowest) + INIT_SEQUENCE_GAP_MIN {
-                continue;
-            }
-            if let Some(row) = unless_locked(sql.query(query, &[&lowest]).await)?.pop() {
-                let key: Option<i64> = row.try_get("key")?;
-                series.first = key.map_or(series.last, i128::from).min(series.last);
+            if let Some(own) = own {
+                queries.push(own.skip_unused_values(&sql, lowest));
             }
         }
-        Ok(())
+        // They are pipelined, because thousands of tables may have such a sequence.
+        join_all(queries).await.into_iter().collect()
     }
 
     async fn add(&mut self, target: &Target, rules: &TableRules) -> Result<(), Failure> {
