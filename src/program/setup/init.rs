@@ -48,7 +48,6 @@ mod way_back;
 pub use options::{InitOptions, Removal};
 pub use outcome::Outcome;
 pub use selection::{Choice, ChoiceError};
-pub use shards::is_migration_history;
 
 use crate::error::SetupError;
 use crate::files::{replace_file, write_configuration};

@@ -41,4 +41,5 @@ pub use server::catalog_session::CatalogSession;
 pub use server::managed::{ManagedService, how_to_set};
 pub use server::session::SourceSessions;
 pub use source::{PostgresSource, SourceOptions};
+pub use tables::migration_histories::{MIGRATION_HISTORIES, is_migration_history};
 pub use tables::rules::{Pattern, Rename, RuleError, TableRules};

@@ -23,9 +23,9 @@ use untorn_schema::{Catalog, SourceCatalogs};
 use untorn_service::components::{replica_servers, source_targets};
 use untorn_setup::SetupError;
 use untorn_setup::catalog::read_catalog;
-use untorn_setup::init::is_migration_history;
 use untorn_setup::names::first_names;
 use untorn_source::postgres::StartingPoint;
+use untorn_source::postgres::is_migration_history;
 
 /// What a reversal has to do at the new primary.
 pub(super) struct Plan {

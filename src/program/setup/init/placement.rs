@@ -3,7 +3,6 @@
 use super::context::Context;
 use super::report::counted;
 use super::servers::Servers;
-use super::shards::is_migration_history;
 use super::survey::Survey;
 use crate::error::SetupError;
 use std::collections::BTreeMap;
@@ -16,6 +15,7 @@ use untorn_replica::servers::{self as replica, Distribution, Placement, ServerTa
 use untorn_replica::way_back::{self, Contents};
 use untorn_schema::distribution::{self, Effects, Place, PlacedTable};
 use untorn_schema::placement::{DistributionColumns, matches_pattern};
+use untorn_source::postgres::is_migration_history;
 
 /// Adds the placements that the foreign keys suggest to the context.
 pub(super) async fn propose(

@@ -69,15 +69,15 @@ fn is_among(table: &str, patterns: &[String]) -> bool {
 
 /// Returns the patterns of `--shared` and the migration histories, unless they are `configured`.
 fn new_shared_tables(
-    histories: Vec<&String>,
+    histories: Vec<String>,
     configured: &[String],
     context: &Context<'_>,
 ) -> Vec<String> {
     let mut added: Vec<String> = context.options.shared.iter().map(Choice::pattern).collect();
     added.retain(|pattern| !configured.contains(pattern));
     for table in histories {
-        if !is_among(table, configured) && !is_among(table, &added) {
-            added.push(table.clone());
+        if !is_among(&table, configured) && !is_among(&table, &added) {
+            added.push(table);
         }
     }
     added
@@ -337,7 +337,7 @@ impl Plan {
         let count = servers.all_sources.iter().filter(|source| is_in_group(source.name())).count();
         let has_new_shards = servers.new_sources.iter().any(|new| is_in_group(&new.name));
         let mut histories =
-            Vec::from_iter(future_shards.into_iter().flat_map(Placements::histories));
+            Vec::from_iter(future_shards.into_iter().flat_map(Placements::histories).cloned());
         // Migration histories are added only together with new shards, so that a rule that the user
         // has removed does not come back with every run.
         if has_new_shards {

@@ -11,52 +11,19 @@ use crate::limits::INIT_SEQUENCE_GAP_MIN;
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use tokio_postgres::types::Type;
-use untorn_core::record::split_table_name;
 use untorn_pg_client::{Failure, Sql, Target};
-use untorn_source::postgres::TableRules;
-
-/// The tables in which frameworks record their migrations. The shards have the same keys there, but
-/// different timestamps. Do not add a name that an application could use for its own data, such as
-/// `migrations`.
-const HISTORIES: [&str; 28] = [
-    "SequelizeMeta",
-    "__EFMigrationsHistory",
-    "__diesel_schema_migrations",
-    "__drizzle_migrations",
-    "_prisma_migrations",
-    "_sqlx_migrations",
-    "alembic_version",
-    "ar_internal_metadata",
-    "atlas_schema_revisions",
-    "databasechangelog",
-    "databasechangeloglock",
-    "django_migrations",
-    "doctrine_migration_versions",
-    "flyway_schema_history",
-    "goose_db_version",
-    "gorp_migrations",
-    "knex_migrations",
-    "knex_migrations_lock",
-    "kysely_migration",
-    "kysely_migration_lock",
-    "mikro_orm_migrations",
-    "pgmigrations",
-    "refinery_schema_history",
-    "river_migration",
-    "schema_migration",
-    "schema_migrations",
-    "seaql_migrations",
-    "sqlx_migrations",
-];
-
-/// Whether a table, given as `schema.table`, is one in which a framework records its migrations.
-pub fn is_migration_history(table: &str) -> bool {
-    split_table_name(table).is_some_and(|(_, name)| HISTORIES.contains(&name))
-}
+use untorn_source::postgres::{MIGRATION_HISTORIES, TableRules};
 
 const FIND_HISTORIES: &str =
     "SELECT schemaname::text, tablename::text FROM pg_tables WHERE tablename = ANY ($1)";
+
+/// Returns a row if the database has a table of an application.
+const FIND_ANY_TABLE: &str = "
+    SELECT FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE c.oid >= 16384 AND relkind IN ('r', 'p') AND relpersistence <> 't' AND nspname <> 'untorn'
+        AND NOT EXISTS (SELECT FROM pg_depend
+                        WHERE (classid, objid, deptype) = (c.tableoid, c.oid, 'e'))
+    LIMIT 1";
 
 /// The tables with rows and a unique index, whose rows untorn nevertheless cannot identify.
 const FIND_KEYLESS: &str = "
@@ -119,8 +86,7 @@ impl KeySequence {
         if series.is_descending || series.last <= i128::from(lowest) + INIT_SEQUENCE_GAP_MIN {
             return Ok(());
         }
-        let rows = sql.query_typed(query, &[(&lowest, Type::INT8)]).await;
-        if let Some(row) = unless_locked(rows)?.pop() {
+        if let Some(row) = unless_locked(sql.query_cached(query, &[&lowest]).await)?.pop() {
             let key: Option<i64> = row.try_get("key")?;
             series.first = key.map_or(series.last, i128::from).min(series.last);
         }
@@ -159,6 +125,8 @@ pub(super) fn unless_locked<T>(result: Result<Vec<T>, Failure>) -> Result<Vec<T>
 pub(super) struct Shards {
     /// How many shards have each migration history.
     histories: BTreeMap<String, usize>,
+    /// How many shards have no tables yet.
+    empty: usize,
     /// How many shards have rows in each table without a usable key.
     keyless: BTreeMap<String, usize>,
     /// The shards' sequences for each table's primary key.
@@ -207,7 +175,8 @@ impl Shards {
 
     async fn add(&mut self, target: &Target, rules: &TableRules) -> Result<(), Failure> {
         let mut sql = open(target).await?;
-        let histories = sql.query(FIND_HISTORIES, &[&&HISTORIES[..]]).await?;
+        self.empty += usize::from(sql.query(FIND_ANY_TABLE, &[]).await?.is_empty());
+        let histories = sql.query(FIND_HISTORIES, &[&&MIGRATION_HISTORIES[..]]).await?;
         let keyless = unless_locked(sql.query(FIND_KEYLESS, &[]).await)?;
         for (rows, counts) in [(histories, &mut self.histories), (keyless, &mut self.keyless)] {
             for row in rows {
@@ -241,9 +210,14 @@ impl Shards {
         Ok(())
     }
 
-    /// Returns the migration histories that all of this many shards have.
-    pub(super) fn histories(&self, count: usize) -> impl Iterator<Item = &String> {
-        self.histories.iter().filter(move |(_, found)| **found == count).map(|(table, _)| table)
+    /// Returns patterns for the migration histories that all of this many shards have, or will
+    /// have. An empty shard will get the others' tables. If all are empty, any framework may follow.
+    pub(super) fn histories(&self, count: usize) -> Vec<String> {
+        if self.empty == count {
+            return MIGRATION_HISTORIES.iter().map(|name| format!("*.{name}")).collect();
+        }
+        let common = self.histories.iter().filter(|(_, found)| **found + self.empty == count);
+        common.map(|(table, _)| table.clone()).collect()
     }
 
     /// Returns the warning about tables whose rows would be duplicated. `is_shared` says whether

@@ -2,7 +2,7 @@
 //!
 //! | files | subject |
 //! |---|---|
-//! | `rules` | which are replicated, and under which names |
+//! | `rules`, `migration_histories` | which are replicated, and under which names |
 //! | `entry`, `types`, `type_parts` | their entries and types |
 //! | `relation`, `published`, `row_identity`, `described` | how the server describes them |
 //! | `publication_watch`, `note` | their descriptions from the catalog, and from the stream |
@@ -24,6 +24,7 @@ mod exported;
 pub mod guard;
 pub mod hazards;
 pub mod history;
+pub mod migration_histories;
 pub mod new_tables;
 pub mod note;
 pub mod privileges;

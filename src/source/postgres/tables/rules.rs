@@ -4,6 +4,7 @@
 //! `exclude_columns`. All patterns match the names at the source. Streams, copies and checks all ask
 //! `TableRules::name_of`, so that they agree.
 
+use super::migration_histories::is_migration_history;
 use super::type_parts::FIRST_USER_OID;
 use async_trait::async_trait;
 use std::collections::BTreeSet;
@@ -282,8 +283,9 @@ impl TableRules {
             }
         }
         for (pattern, is_own) in &self.shared {
-            // A shared table needs to exist only on the server that provides it.
-            if *is_own && !used(pattern) {
+            // A shared table needs to exist only on the server that provides it. `init` names
+            // migration histories before they exist.
+            if *is_own && !used(pattern) && !is_migration_history(&pattern.to_string()) {
                 unused.push(("source.shared", pattern.to_string()));
             }
         }

@@ -131,3 +131,31 @@ async fn colliding_keys_are_refused_and_seed_rows_outlast_a_migration() {
     assert_eq!(replica.execute(counts).await, ["2|2|2|80"]);
     assert!(trial.daemon.admin_command(&["verify"]).status.success());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn frameworks_may_begin_to_migrate_after_init() {
+    let (first, second, replica) =
+        tokio::join!(Postgres::start(), Postgres::start(), Postgres::start_replica());
+    let sources = [&first, &second];
+    let mut trial = Trial::new(sources.map(|it| it.url("postgres")), replica.url("postgres"));
+    trial.init(&["--yes"], 0, &["only source-1's rows of *."]);
+    trial.init(&[], 0, &["nothing to change"]);
+    trial.start();
+    until_followed(&trial.daemon).await;
+
+    // The shard whose rows do not count migrates first. No rule covers the application's own times.
+    let tables = FRAMEWORKS.replace("created timestamptz DEFAULT now()", "created timestamptz");
+    for migration in [tables.replace('@', "equal"), MIGRATION.replace('@', "later")] {
+        for source in [&second, &first] {
+            source.execute(&migration).await;
+        }
+        until_followed(&trial.daemon).await;
+    }
+    for table in ["django_migrations", "django_content_type", "ar_internal_metadata"] {
+        let rows = format!("TABLE {table}");
+        assert_eq!(replica.execute(&rows).await, first.execute(&rows).await);
+    }
+    assert!(trial.daemon.admin_command(&["verify"]).status.success());
+    let checked = trial.daemon.config_command(&["check", "--connect"]);
+    assert!(!format!("{checked:?}").contains("matches no"), "{checked:?}");
+}

@@ -6,9 +6,9 @@ use crate::error::SetupError;
 use crate::init::options::InitOptions;
 use crate::init::report::listed;
 use crate::init::selection::{self, Choice};
-use crate::init::shards::is_migration_history;
 use std::fmt::Debug;
 use toml_edit::Value;
+use untorn_source::postgres::is_migration_history;
 
 /// A key whose value is a list of patterns.
 struct PatternKey {
