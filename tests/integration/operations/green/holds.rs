@@ -526,3 +526,79 @@ fn the_reader_accepts_only_that_a_removed_server_leaves_a_whole_table() {
     )));
     assert!(!accepts(&[2], |row| matches!(row, [_, _, _, 1])));
 }
+
+/// Moves rows between the servers in ways that depend on the order of their parts. The first server
+/// must have the keys `first` and the next one.
+async fn move_rows(site: &Site, first: u32) {
+    let [a, b] = &site.sources[..] else { panic!("two sources") };
+    let insert = |id: u32, name: &str| format!("INSERT INTO movers VALUES ({id}, '{name}')");
+    let delete = |id: u32| format!("DELETE FROM movers WHERE id = {id}");
+    let prepare =
+        |sql: String, gid: &str| format!("BEGIN; {sql}; PREPARE TRANSACTION '{gid}-{first}'");
+    let commit = |gid: &str| format!("COMMIT PREPARED '{gid}-{first}'");
+
+    // There and back: the first move begins with its insert, and the second with its delete.
+    b.execute(&prepare(insert(first, "there"), "there")).await;
+    a.execute(&prepare(delete(first), "there")).await;
+    b.execute(&commit("there")).await;
+    a.execute(&commit("there")).await;
+    b.execute(&prepare(delete(first), "back")).await;
+    a.execute(&prepare(insert(first, "back"), "back")).await;
+    site.at_sources(&commit("back")).await;
+
+    // A move and a delete, which are decided together because their gids are unmatched.
+    a.execute(&prepare(delete(first + 1), "left")).await;
+    b.execute(&prepare(insert(first + 1, "arrived"), "arrived")).await;
+    b.execute(&commit("arrived")).await;
+    b.execute(&prepare(delete(first + 1), "deleted")).await;
+    b.execute(&commit("deleted")).await;
+    a.execute(&commit("left")).await;
+
+    // The new server's insert precedes the old server's insert and delete.
+    b.execute(&insert(first + 2, "new")).await;
+    a.execute(&insert(first + 2, "old")).await;
+    a.execute(&delete(first + 2)).await;
+}
+
+async fn rows_move_in_a_backlog_and_out_of_a_hidden_copy(setup: Setup) {
+    let mut bank = Bank::with(setup, "ALL TABLES").await;
+    bank.site.everywhere("CREATE TABLE movers (id int PRIMARY KEY, name text)").await;
+    bank.site.at_source("INSERT INTO movers SELECT unnest('{1,2,11,12}'::int[]), 'first'").await;
+    bank.site.sources[1].execute("INSERT INTO movers VALUES (99, 'stays')").await;
+    bank.settle("the table").await;
+
+    bank.site.stop();
+    move_rows(&bank.site, 1).await;
+    bank.site.start();
+    bank.settle("a backlog").await;
+
+    let is_copy = |line: &&str| {
+        ["finished copying a table", "shard-a", "movers"].iter().all(|word| line.contains(word))
+    };
+    let copies = || bank.site.daemon.log().lines().filter(is_copy).count();
+    let before = copies();
+    bank.site.sources[1].execute(BLOCK_COPY).await;
+    bank.site.run(&["recopy", "--all"]);
+    bank.site.daemon.until("the hidden copy", || (copies() > before).then_some(())).await;
+    move_rows(&bank.site, 11).await;
+    bank.allow_copy(1).await;
+    bank.settle("the copy is visible").await;
+    let rows = bank.site.replica().execute("SELECT id, name FROM movers ORDER BY id").await;
+    assert_eq!(rows, ["1|back", "3|new", "11|back", "13|new", "99|stays"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_rows_end_on_their_last_server() {
+    Box::pin(rows_move_in_a_backlog_and_out_of_a_hidden_copy(Setup::default())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_rows_end_on_their_last_server_without_following() {
+    Box::pin(rows_move_in_a_backlog_and_out_of_a_hidden_copy(Setup::new(Variant::Manual))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_rows_end_on_their_last_server_with_a_source_column() {
+    let setup = Setup { replica_keys: "source_column = true", ..Setup::default() };
+    Box::pin(rows_move_in_a_backlog_and_out_of_a_hidden_copy(setup)).await;
+}

@@ -222,3 +222,17 @@ async fn displaced_rows_and_those_of_a_dropped_table_outlast_migrations() {
     until_true(site.replica(), &format!("SELECT ({both}) = '1.00:7 2:8'")).await;
     site.fix("table-dropped", "public.prices").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_conflict_ends_when_its_table_is_dropped() {
+    let mut site = site(setup()).await;
+    site.start();
+    site.green("the first copy").await;
+    site.at_sources("INSERT INTO customers VALUES (0, NULL, inet_server_port())").await;
+    site.until_problem("key-overlap", Some("public.customers")).await;
+
+    site.at_sources("DROP TABLE customers; INSERT INTO visits VALUES ('/later')").await;
+    site.green("the table is dropped").await;
+    let counts = "SELECT (SELECT count(*) FROM untorn.displaced_rows), count(*) FROM visits";
+    assert_eq!(site.replica().execute(counts).await, ["0|6"]);
+}
