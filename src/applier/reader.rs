@@ -101,7 +101,8 @@ fn check_complete(coordinator: &Coordinator, table: String, at: ReadPoint) -> Re
     if let Some(stream) = state.unreadable(&table, position) {
         return Err(NotReady::Copying { stream: state.stream_name(stream).to_owned(), table });
     }
-    if !coordinator.is_read_directly() && state.is_dropped(&table, position, time) {
+    let has_kept_rows = state.parts.removals.servers_with_rows(&table).next().is_some();
+    if !has_kept_rows && state.is_dropped(&table, position, time) {
         return Err(NotReady::Incomplete(format!(
             "table {table} was dropped or renamed at the source, or is no longer replicated"
         )));
@@ -475,7 +476,9 @@ impl TableScan {
                 let unknown =
                     || TabletError::Refused(format!("unknown table {}", self.table).into());
                 let schema = schemas.of(self.table).last().ok_or_else(unknown)?.clone();
-                self.snapshot.insert(tablet.leader.snapshot(schema, self.at.position, None).await?)
+                let mut snapshot = tablet.leader.snapshot(schema, self.at.position, None).await?;
+                snapshot.require_readable().await?;
+                self.snapshot.insert(snapshot)
             }
         };
         snapshot.next().await.map(Some)

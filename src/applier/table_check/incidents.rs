@@ -3,8 +3,8 @@
 //!
 //! An *incident* is a problem that is stored in the transaction log, because it could not be
 //! detected a second time. The table checker reviews the open incidents at each check. A table that
-//! still exists but is unpublished is reported. A dropped table needs no attention once its rows
-//! have left the replica. A table's *part* is its rows from one server.
+//! still exists but is unpublished is reported. A dropped or excluded table needs no attention once
+//! its rows have left the replica. A table's *part* is its rows from one server.
 
 use super::{
     CheckResults, LoggedTables, OpenIncident, SourceDefinitions, TableCheck, TableChecker, copies,
@@ -14,6 +14,7 @@ use crate::schema_driver::awaited_change;
 use std::collections::BTreeMap;
 use untorn_api::source::SourceError;
 use untorn_api::source::tables::Absence;
+use untorn_api::tablet::TabletError;
 use untorn_core::coordinator::{IncidentItem, TableEvent};
 use untorn_core::problem::{Kind, Problem, Server, command};
 use untorn_core::record::{LogPosition, SourceTabletId};
@@ -149,6 +150,11 @@ impl TableChecker {
                     {
                         Review::Pending
                     }
+                    (TableEvent::Left { was_visible: true }, _)
+                        if !context.source.may_have_table(table) =>
+                    {
+                        self.review_excluded(&name, open).await?
+                    }
                     (TableEvent::Left { was_visible: true }, Some(Absence::Dropped)) => {
                         self.review_dropped(&name, open).await?
                     }
@@ -172,6 +178,47 @@ impl TableChecker {
             }
         }
         Ok(())
+    }
+
+    /// Reviews a table that the configuration now excludes at one server. Its old rows are deleted,
+    /// because `COPY` and `pg_dump` also read a table whose queries fail.
+    async fn review_excluded(
+        &mut self,
+        server: &str,
+        open: &OpenIncident,
+    ) -> Result<Review, Problem> {
+        let OpenIncident { table, incident, .. } = open;
+        if !self.are_parts_replaced(table, incident.position).await?.is_empty() {
+            // Unless a server goes on sending the table, its other parts are about to leave too.
+            if self.streams.iter().any(|context| context.source.may_have_table(table)) {
+                return self.review_dropped(server, open).await;
+            }
+            return Ok(Review::Pending);
+        }
+
+        let follows = self.replica().is_some_and(|replica| replica.follower().is_some());
+        if !follows {
+            return self.review_dropped(server, open).await;
+        }
+        let name = table.clone();
+        let has_kept_rows = self.query(move |coordinator, _| {
+            coordinator.state().parts.removals.servers_with_rows(&name).next().is_some()
+        });
+        // A removed server's rows may exist nowhere else (rule "named loss").
+        if has_kept_rows.await? {
+            return Ok(Review::Closed);
+        }
+        let Some(replica) = self.view.reader.comparisons() else { return Ok(Review::Closed) };
+        Ok(match replica.empty_tables(&[table.clone()].into()).await {
+            Ok(()) => Review::Closed,
+            Err(TabletError::Indeterminate(_)) => Review::Pending,
+            Err(error) => {
+                let message = format!("the excluded table {table} could not be emptied: {error}");
+                let remedy = format!("keep its rows with `{}`", command("skip --table", table));
+                let problem = Problem::new(Kind::TableDropped, message).with_table(table);
+                Review::Open(problem.with_remedy(remedy))
+            }
+        })
     }
 
     /// Reviews a table that was dropped at one server. Only a PostgreSQL replica can still have
@@ -271,7 +318,8 @@ impl TableChecker {
 
 fn needs_copy(server: &str, table: &str) -> Problem {
     let message = format!(
-        "table {table} was dropped or renamed there, and the replica still has that server's rows"
+        "table {table} was dropped, renamed or excluded there, and the replica still has that \
+         server's rows"
     );
     let remedy = format!(
         "keep them with `{}`, or copy the table from the other servers",

@@ -31,6 +31,7 @@ use untorn_core::problem::{Kind, command};
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableSchema};
 use untorn_pg_client::idle::IdleSession;
 use untorn_pg_client::{BY_KEYS, Sql, citus_version, copy_text, key_condition, quote, settings};
+use untorn_schema::unreadable::IS_REFRESH;
 use untorn_store::limits::READ_WAIT_MS;
 
 /// The number of rows per page, which may be slightly exceeded.
@@ -267,6 +268,17 @@ struct ServerSnapshots {
 impl TabletSnapshot for ServerSnapshots {
     fn position(&self) -> LogPosition {
         self.position
+    }
+
+    async fn require_readable(&mut self) -> Result<(), TabletError> {
+        let setting = format!("SET LOCAL {IS_REFRESH} = on");
+        for ServerSnapshot { sql, label, role, copy, .. } in &mut self.per_server {
+            // A session that has read ahead is busy with its query.
+            if copy.is_none() {
+                sql.text(&setting).await.map_err(|failure| tablet_error(&failure, label, role))?;
+            }
+        }
+        Ok(())
     }
 
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {

@@ -1,7 +1,9 @@
 //! A table whose rows the replica lacks raises an error, and a promotion makes it usable.
 
 use super::follow_schema::{Site, until_followed};
+use crate::operations::green::{self, setup::Setup};
 use crate::tablets::cdc_source::output_text;
+use untorn_support::installation::Variant;
 use untorn_support::postgres::Postgres;
 
 /// Lets the rest of a session read the rows that an unreadable table has.
@@ -76,6 +78,10 @@ async fn unlogged_and_excluded_tables_fail_until_they_are_copied() {
     site.daemon.start();
     site.replica.until_rows("TABLE paid").await;
     assert_unreadable(&site.replica, "TABLE pending").await;
+    let refusal = site.daemon.scan("public.pending", "safe", "csv").unwrap_err();
+    assert!(refusal.contains("no longer replicated"), "{refusal}");
+    // A dump reads the table in spite of that.
+    site.replica.until_rows(&format!("{AS_UNTORN} SELECT 1 WHERE NOT EXISTS (TABLE pending)")).await;
 
     site.daemon.kill();
     site.daemon.reconfigure(&sections);
@@ -136,4 +142,42 @@ async fn an_unplanned_promotion_loses_them_and_leaves_usable_tables() {
     assert!(promote(&site, &[], false).contains("large objects and unlogged rows of shard-a"));
     promote(&site, &["--accept-loss"], true);
     assert_eq!(site.replica.execute("INSERT INTO cache VALUES (2); TABLE cache").await, ["2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_fails_while_one_server_has_the_table_unlogged() {
+    let site = Site::start(2, "CREATE TABLE kept (id int PRIMARY KEY)").await;
+    site.sources[1].execute("CREATE UNLOGGED TABLE t AS SELECT 2 AS id").await;
+    site.sources[0].execute("CREATE TABLE t AS SELECT 1 AS id").await;
+    site.daemon.until_green();
+    site.replica.until_rows(&format!("{AS_UNTORN} TABLE t")).await;
+    let scan = || site.daemon.scan("public.t", "safe", "csv").err();
+    site.daemon.until("the scan fails", || scan().filter(|it| it.contains("is not replicated"))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_that_one_server_excludes_later_loses_that_server_s_rows() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (inet_server_port())";
+    let mut site = Site::start(2, tables).await;
+    site.daemon.kill();
+    let second = "name = \"shard-b\"\n";
+    let sections = site.daemon.sections();
+    site.daemon.reconfigure(&sections.replace(second, &format!("{second}exclude = ['public.t']\n")));
+    site.daemon.start();
+    site.replica.until_rows("SELECT 1 FROM t HAVING count(*) = 1").await;
+    assert_eq!(site.replica.execute("TABLE t").await, [site.sources[0].port().to_string()]);
+    site.daemon.until_green();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_follow_schema_an_excluded_table_is_reported() {
+    let mut site = green::site::Site::uncached(Setup::new(Variant::Manual)).await;
+    site.everywhere("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE kept (LIKE t INCLUDING ALL)").await;
+    site.at_source("INSERT INTO t VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES").await;
+    site.start();
+    site.green("the first copy").await;
+    site.setup.excluded = Some("public.t");
+    site.restart();
+    site.fix("table-dropped", "public.t").await;
+    assert_eq!(site.replica().execute("SELECT to_regclass('t')").await, ["NULL"]);
 }

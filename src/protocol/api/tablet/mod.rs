@@ -212,6 +212,9 @@ pub trait TabletSnapshot: Send {
     /// Returns a log position up to which the snapshot contains every committed transaction.
     fn position(&self) -> LogPosition;
 
+    /// Makes [`Self::next`] fail if a user's query of the table would (rule "unreadable").
+    async fn require_readable(&mut self) -> Result<(), TabletError>;
+
     /// Returns the next rows in key order, or none at the end.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError>;
 }

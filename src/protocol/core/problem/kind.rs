@@ -93,7 +93,7 @@ kinds! {
     /// A table has left the publication, or has an unlogged partition.
     TableUnpublished = "table-unpublished" =>
         "Run the printed SQL, or confirm the removal with `untorn skip --table NAME`.",
-    /// A source dropped or renamed a table, whose rows the replica still has.
+    /// A table was dropped, renamed or excluded, and the replica still has its rows.
     TableDropped = "table-dropped" =>
         "Remove them as the message says, or keep them with `untorn skip --table NAME`.",
     /// A server's removal is unfinished, or a copy would delete or duplicate its rows.

@@ -351,8 +351,8 @@ impl ReplicaSchema for SchemaCheck {
             if has_dependents { ", with the views and foreign keys that depend on it" } else { "" };
         let cascade = if has_dependents { " CASCADE" } else { "" };
         let message = format!(
-            "table {name} was dropped or renamed at the source, but still has its old rows on \
-             the replica"
+            "table {name} was dropped, renamed or excluded at the source, but still has its old \
+             rows on the replica"
         );
         let remedy = format!("keep it with `{}`, or drop it{with}", command("skip --table", table));
         let problem = catalog.target.label().problem(Kind::TableDropped, message).with_table(table);
@@ -379,7 +379,7 @@ impl ReplicaSchema for SchemaCheck {
                 .await?
             {
                 let message = format!(
-                    "table {table} still has rows of {source}, which has dropped or renamed it"
+                    "table {table} still has rows of {source}, which no longer sends it"
                 );
                 let remedy =
                     format!("keep them with `{}`, or delete them", command("skip --table", table));

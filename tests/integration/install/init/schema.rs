@@ -113,7 +113,7 @@ async fn schemas_and_tables_are_selected() {
     assert_eq!(replica.execute(state).await, ["public.cache shop.later shop.t|1"]);
     assert_unreadable(&replica, "TABLE cache").await;
 
-    // A schema that is excluded later keeps its objects, whose rows become outdated.
+    // A schema that is excluded later keeps its objects, but not their rows.
     assert!(trial.daemon.terminate().success());
     let written = std::fs::read_to_string(trial.config()).unwrap();
     std::fs::write(trial.config(), written.replace("*_old", "shop*")).unwrap();
@@ -121,8 +121,9 @@ async fn schemas_and_tables_are_selected() {
     source.execute("CREATE VIEW marker AS SELECT 1").await;
     replica.until_rows("SELECT 1 FROM pg_views WHERE viewname = 'marker'").await;
     assert_unreadable(&replica, "TABLE shop.t").await;
+    replica.until_rows(&format!("{AS_UNTORN} SELECT 1 WHERE NOT EXISTS (TABLE shop.t)")).await;
     let kept = replica.execute(&format!("{AS_UNTORN} {state}")).await;
-    assert_eq!(kept, ["public.cache shop.later shop.t|1"]);
+    assert_eq!(kept, ["public.cache shop.later shop.t|0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,7 +50,7 @@ impl Removals {
     }
 
     /// Returns the removed servers that have rows in a table.
-    pub(crate) fn servers_with_rows(&self, table: &str) -> impl Iterator<Item = &str> {
+    pub fn servers_with_rows(&self, table: &str) -> impl Iterator<Item = &str> {
         let rows = self.kept_rows.range((table.to_owned(), String::new())..);
         rows.take_while(move |(of, _)| of == table).map(|(_, server)| server.as_str())
     }
