@@ -8,6 +8,14 @@ use std::process::Command;
 /// The exit code of an `init` that has made its changes, and whose final check has found errors.
 const CHECK_FAILED: i32 = 64;
 
+/// Whether a query of the replica has failed with this message because it came before the first
+/// copy. One that is planned just as the copy becomes visible can miss the table's mark instead.
+#[must_use]
+pub fn awaits_first_copy(message: &str) -> bool {
+    message.contains("awaits the first copy")
+        || message.contains("cache lookup failed for statistics object")
+}
+
 /// One run of `untorn init`. A server is an administrator's `URL`, or `NAME=URL`.
 pub struct Init<'a> {
     /// The untorn program, without arguments.

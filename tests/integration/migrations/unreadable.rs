@@ -3,7 +3,7 @@
 use super::follow_schema::{Site, until_followed};
 use crate::operations::green::{self, setup::Setup};
 use crate::tablets::cdc_source::output_text;
-use untorn_support::installation::Variant;
+use untorn_support::installation::{Variant, init};
 use untorn_support::postgres::Postgres;
 
 /// Lets the rest of a session read the rows that an unreadable table has.
@@ -81,7 +81,9 @@ async fn unlogged_and_excluded_tables_fail_until_they_are_copied() {
     let refusal = site.daemon.scan("public.pending", "safe", "csv").unwrap_err();
     assert!(refusal.contains("no longer replicated"), "{refusal}");
     // A dump reads the table in spite of that.
-    site.replica.until_rows(&format!("{AS_UNTORN} SELECT 1 WHERE NOT EXISTS (TABLE pending)")).await;
+    site.replica
+        .until_rows(&format!("{AS_UNTORN} SELECT 1 WHERE NOT EXISTS (TABLE pending)"))
+        .await;
 
     site.daemon.kill();
     site.daemon.reconfigure(&sections);
@@ -152,7 +154,9 @@ async fn a_scan_fails_while_one_server_has_the_table_unlogged() {
     site.daemon.until_green();
     site.replica.until_rows(&format!("{AS_UNTORN} TABLE t")).await;
     let scan = || site.daemon.scan("public.t", "safe", "csv").err();
-    site.daemon.until("the scan fails", || scan().filter(|it| it.contains("is not replicated"))).await;
+    site.daemon
+        .until("the scan fails", || scan().filter(|it| it.contains("is not replicated")))
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,7 +166,8 @@ async fn a_table_that_one_server_excludes_later_loses_that_server_s_rows() {
     site.daemon.kill();
     let second = "name = \"shard-b\"\n";
     let sections = site.daemon.sections();
-    site.daemon.reconfigure(&sections.replace(second, &format!("{second}exclude = ['public.t']\n")));
+    site.daemon
+        .reconfigure(&sections.replace(second, &format!("{second}exclude = ['public.t']\n")));
     site.daemon.start();
     site.replica.until_rows("SELECT 1 FROM t HAVING count(*) = 1").await;
     assert_eq!(site.replica.execute("TABLE t").await, [site.sources[0].port().to_string()]);
@@ -172,7 +177,10 @@ async fn a_table_that_one_server_excludes_later_loses_that_server_s_rows() {
 #[tokio::test(flavor = "multi_thread")]
 async fn without_follow_schema_an_excluded_table_is_reported() {
     let mut site = green::site::Site::uncached(Setup::new(Variant::Manual)).await;
-    site.everywhere("CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE kept (LIKE t INCLUDING ALL)").await;
+    site.everywhere(
+        "CREATE TABLE t (id int PRIMARY KEY); CREATE TABLE kept (LIKE t INCLUDING ALL)",
+    )
+    .await;
     site.at_source("INSERT INTO t VALUES (1); CREATE PUBLICATION untorn FOR ALL TABLES").await;
     site.start();
     site.green("the first copy").await;
@@ -180,4 +188,25 @@ async fn without_follow_schema_an_excluded_table_is_reported() {
     site.restart();
     site.fix("table-dropped", "public.t").await;
     assert_eq!(site.replica().execute("SELECT to_regclass('t')").await, ["NULL"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tables_fail_until_the_first_copy() {
+    let (source, replica) = tokio::join!(Postgres::start(), Postgres::start_replica());
+    // These are more tables than the first cut itself makes readable.
+    let tables = "CREATE ROLE ann; CREATE TABLE t AS SELECT 1 AS id; CREATE VIEW v AS TABLE t;
+        GRANT SELECT ON v TO ann; CREATE TABLE parted (id int) PARTITION BY LIST (id);
+        CREATE TABLE part PARTITION OF parted DEFAULT;
+        DO $$ BEGIN FOR n IN 1..510 LOOP EXECUTE format('CREATE TABLE e%s (id int)', n); END LOOP; END $$";
+    source.execute(tables).await;
+    let mut daemon = init(std::slice::from_ref(&source), &replica);
+    for query in ["TABLE t", "TABLE parted", "SET ROLE ann; TABLE v"] {
+        let error = error_of(&replica, query).await;
+        assert!(error.ends_with("awaits the first copy"), "{query}: {error}");
+    }
+
+    daemon.start();
+    assert_eq!(replica.execute("SET ROLE ann; TABLE v").await, ["1"]);
+    daemon.until_green();
+    assert_eq!(replica.execute("SELECT count(*) FROM pg_statistic_ext").await, ["0"]);
 }

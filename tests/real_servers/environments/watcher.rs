@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_postgres::{Client, Error};
+use untorn_harness::init::awaits_first_copy;
 
 const INTERVAL: Duration = Duration::from_millis(25);
 
@@ -63,6 +64,9 @@ impl Probe {
         let what = match session.query_typed(&self.sql, &[]).await {
             Ok(rows) => rows.first().map(|row| row.get(0)),
             Err(error) if self.check == "unlogged" && is_unreadable(&error) => None,
+            Err(error) if error.as_db_error().is_some_and(|it| awaits_first_copy(it.message())) => {
+                None
+            }
             Err(error) => Some(format!("a reader fails: {error:?}")),
         };
         what.map_or(Ok(()), |what| Err(Failure { check: self.check, what }))

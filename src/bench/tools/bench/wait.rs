@@ -3,13 +3,15 @@
 use super::server::BenchSession;
 use std::io;
 use std::time::{Duration, Instant};
+use untorn_harness::init::awaits_first_copy;
 
 /// How long one competitor may take for one workload.
 pub const TIMEOUT: Duration = Duration::from_secs(1_200);
 /// How often completion is checked and memory is sampled.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Polls `done` until it returns true. Fails if it fails, or after [`TIMEOUT`].
+/// Polls `done` until it returns true. Fails after [`TIMEOUT`], or if `done` fails for another
+/// reason than a missing first copy.
 pub async fn until(done: impl AsyncFnMut() -> io::Result<bool>) -> io::Result<()> {
     within(TIMEOUT, done).await
 }
@@ -20,13 +22,17 @@ pub(super) async fn within(
     mut done: impl AsyncFnMut() -> io::Result<bool>,
 ) -> io::Result<()> {
     let deadline = Instant::now() + timeout;
-    while !done().await? {
+    loop {
+        match done().await {
+            Ok(true) => return Ok(()),
+            Err(error) if !awaits_first_copy(&error.to_string()) => return Err(error),
+            _ => {}
+        }
         if Instant::now() > deadline {
             return Err(io::Error::other("timed out waiting for the system under test"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
 }
 
 /// Repeats a query until it returns true.

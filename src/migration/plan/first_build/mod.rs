@@ -27,6 +27,7 @@ use crate::scope::{Extent, ObjectScope, SchemaInputs};
 use crate::selection::Selection;
 use crate::tokens::unquote;
 use crate::unit_id::UnitId;
+use crate::unreadable::mark_uncopied;
 use administrator::Task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -334,6 +335,7 @@ impl<'a> Blueprint<'a> {
         if let Some(refusal) = outcome.refusal {
             return Err(Failure::connection(refusal));
         }
+        mark_uncopied(sql, describer.catalog(), names).await?;
         sql.text("COMMIT").await?;
         Ok(outcome.has_changed)
     }

@@ -1,6 +1,6 @@
 -- The planner calls this function for every query of a marked table. It is declared IMMUTABLE only for that.
 CREATE OR REPLACE FUNCTION untorn.unreadable(relation regclass, cause text, maintainer text) RETURNS boolean
-    IMMUTABLE LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+    IMMUTABLE LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     -- untorn's role maintains the table, as may an administrator who acts like it. But no materialized view may be
     -- computed from the table. The role is an argument, because the query's snapshot may be older than this function.
@@ -8,6 +8,11 @@ BEGIN
         current_setting('session_replication_role') = 'replica'
         OR maintainer IN (session_user::text, current_setting('role')))
     THEN
+        RETURN true;
+    END IF;
+
+    -- The first cut cannot lock and drop the marks of thousands of tables.
+    IF cause = 'uncopied' AND EXISTS (SELECT FROM untorn.progress WHERE started) THEN
         RETURN true;
     END IF;
 
@@ -23,6 +28,11 @@ BEGIN
         RAISE SQLSTATE ':code' USING
             MESSAGE = format('table %s cannot be read while a new column lacks its values', relation),
             HINT = 'untorn status shows the backfill. untorn recopy --table ends it sooner, with a copy.';
+    END IF;
+    IF cause = 'uncopied' THEN
+        RAISE SQLSTATE ':code' USING
+            MESSAGE = format('table %s awaits the first copy', relation),
+            HINT = 'Start untorn run, and wait with untorn status --wait.';
     END IF;
     RAISE SQLSTATE ':code' USING
         MESSAGE = format('table %s is not replicated', relation),

@@ -24,6 +24,9 @@ pub const CODE: &str = "55U00";
 /// The setting with which a session of untorn's role gets that error too, if it is `on`.
 pub const IS_REFRESH: &str = "untorn.is_refresh";
 
+/// Dropping a mark takes two locks, of which a server has about 6,000 by default.
+const DROPPED_AT_ONCE: usize = 500;
+
 /// Returns those of the tables $1 to which untorn has written rows. It resolves no name, because a
 /// table of the replica's own may be in a schema that untorn's role cannot use.
 const WRITTEN: &str = "SELECT DISTINCT name FROM untorn.relations
@@ -34,6 +37,8 @@ const WRITTEN: &str = "SELECT DISTINCT name FROM untorn.relations
 pub enum Cause {
     /// A source does not send its rows.
     Unsent,
+    /// `untorn init` has created it, and the first copy is not visible yet.
+    Uncopied,
     /// Its older rows lack their values in a new column.
     Backfill,
 }
@@ -42,6 +47,7 @@ impl Cause {
     fn name(self) -> &'static str {
         match self {
             Self::Unsent => "unsent",
+            Self::Uncopied => "uncopied",
             Self::Backfill => "backfill",
         }
     }
@@ -98,9 +104,19 @@ impl Marks {
             return Ok(());
         }
         let rows = sql.query(include_str!("create.sql"), &[&cause.name(), &new]).await?;
-        if !rows.is_empty() {
-            sql.text(&include_str!("function.sql").replace(":code", CODE)).await?;
+        if rows.is_empty() {
+            return Ok(());
         }
+        sql.text(&include_str!("function.sql").replace(":code", CODE)).await?;
+        let statements = rows.iter().map(|row| row.try_get("statement"));
+        let statements = statements.collect::<Result<Vec<&str>, _>>()?;
+        match sql.attempt(&statements.join(";")).await? {
+            Ok(()) => return Ok(()),
+            Err(failure) if is_transient(&failure) => return Err(failure),
+            Err(_) => {}
+        }
+
+        // One table's failure must not leave the others readable.
         for row in rows {
             let table: &str = row.try_get("name")?;
             match sql.attempt(row.try_get("statement")?).await? {
@@ -114,6 +130,32 @@ impl Marks {
         }
         Ok(())
     }
+}
+
+/// Marks the tables among these objects until the first cut, in the open transaction.
+pub(crate) async fn mark_uncopied(
+    sql: &mut Sql,
+    replica: &Catalog,
+    names: &BTreeSet<String>,
+) -> Result<(), Failure> {
+    let marks = Marks::load(sql).await?;
+    let mut tables = marks.tables(Cause::Uncopied);
+    for (name, objects) in tables_of(replica) {
+        // A new partition would inherit its parent's mark.
+        if names.contains(name) && !objects.is_partitioned(name) {
+            tables.insert(name.to_owned());
+        }
+    }
+    marks.set(sql, Cause::Uncopied, &tables).await
+}
+
+/// Drops some of the marks that the first cut makes ineffective. Returns whether any are left.
+pub async fn drop_uncopied(sql: &mut Sql) -> Result<bool, Failure> {
+    let marks = Marks::load(sql).await?;
+    let left: BTreeSet<_> =
+        marks.tables(Cause::Uncopied).into_iter().skip(DROPPED_AT_ONCE).collect();
+    marks.set(sql, Cause::Uncopied, &left).await?;
+    Ok(!left.is_empty())
 }
 
 /// Makes all tables readable, for a promotion.

@@ -378,9 +378,8 @@ impl ReplicaSchema for SchemaCheck {
                 .has_rows(&format!("SELECT {rows} UNION ALL SELECT {displaced} LIMIT 1"))
                 .await?
             {
-                let message = format!(
-                    "table {table} still has rows of {source}, which no longer sends it"
-                );
+                let message =
+                    format!("table {table} still has rows of {source}, which no longer sends it");
                 let remedy =
                     format!("keep them with `{}`, or delete them", command("skip --table", table));
                 let sql = format!(

@@ -32,6 +32,7 @@ use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy, MissingPoli
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::record::{LogPosition, TableId, TableSchema, table_name};
+use untorn_schema::unreadable::drop_uncopied;
 use untorn_store::staging::Staging;
 
 /// The plan for the transaction that makes the first rows visible.
@@ -244,7 +245,19 @@ impl CutWriter {
         if let Some(follower) = &self.follower {
             Box::pin(follower.guard_rows(session)).await?;
         }
-        session.commit(&cut.owner, cut.to).await
+        let mut has_marks = false;
+        for server in session.iter_mut() {
+            has_marks |= drop_uncopied(&mut server.sql).await?;
+        }
+        session.commit(&cut.owner, cut.to).await?;
+
+        if has_marks {
+            for server in session.iter_mut() {
+                // The cut stands, and a mark that an error leaves behind has no effect any more.
+                while drop_uncopied(&mut server.sql).await.unwrap_or(false) {}
+            }
+        }
+        Ok(())
     }
 
     /// Records that a table's existing rows count as replicated.

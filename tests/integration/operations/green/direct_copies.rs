@@ -85,7 +85,7 @@ async fn changes_are_merged_and_a_kill_repeats_no_finished_table() {
     site.at_sources(CHANGES).await;
     site.at_source("TRUNCATE tagged; INSERT INTO tagged VALUES (1)").await;
     site.daemon.kill();
-    assert_eq!(site.replica().execute("SELECT count(*) FROM docs").await, ["0"]);
+    assert_eq!(site.replica().tamper("SELECT count(*) FROM docs").await, ["0"]);
     site.start();
     site.at_sources(CHANGES).await;
 

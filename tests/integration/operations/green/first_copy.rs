@@ -187,11 +187,11 @@ async fn a_kill_and_a_crash_after_the_changes_were_applied_repeat_no_copy() {
 
     // The first state with any rows must be complete.
     let reader = site.replica().connect().await;
-    let sum = format!("BEGIN ISOLATION LEVEL REPEATABLE READ; {TOTAL}; COMMIT");
-    let mut total = execute(&reader, &sum).await;
+    execute(&reader, "SET default_transaction_isolation = 'repeatable read'").await;
+    let mut total = execute(&reader, TOTAL).await;
     while total == ["0"] {
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        total = execute(&reader, &sum).await;
+        total = execute(&reader, TOTAL).await;
     }
     assert_eq!(total, ["10000"]);
     assert_green_with(&site, REPLACED).await;

@@ -461,7 +461,7 @@ async fn a_rule_names_the_server_whose_rows_count() {
     site.daemon.start();
     site.until_problem("key-overlap", Some("public.later")).await;
 
-    assert_eq!(site.replica().execute("TABLE later").await, [""; 0]);
+    assert_eq!(site.replica().tamper("TABLE later").await, [""; 0]);
 
     // Add a rule for the table, and copy it again.
     site.stop();

@@ -75,5 +75,9 @@ SELECT
         AS is_described
 FROM dropped
 LEFT JOIN pg_catalog.pg_class c ON (c.tableoid, c.oid) = (catalog, object)
+-- A table needs this mark only until the first cut.
+WHERE NOT EXISTS (
+    SELECT FROM pg_catalog.pg_statistic_ext x
+    WHERE (x.tableoid, x.oid) = (catalog, object) AND stxname ^@ 'unreadable_uncopied_')
 -- A view is usually newer than those that it reads, and a reader locks it before them.
 ORDER BY object DESC
