@@ -345,6 +345,7 @@ fn replica_options(
         refreshes_views: replica.refresh_views,
         shared_keys: Arc::clone(&replica.shared_keys),
         cancel_readers_after: replica.cancel_readers_after,
+        citus_table_locks: replica.citus_table_locks,
         direct_copy_from: replica.direct_copy_from,
         standby_readers: replica.standby_readers,
         sessions: replica.apply_sessions,

@@ -138,6 +138,13 @@ pub const LOCK_REPORTED_AFTER: Duration = Duration::from_secs(5);
 /// The same while only short queries are in the way, which untorn overcomes in a few attempts.
 pub const LOCK_CONTENTION_REPORTED_AFTER: Duration = Duration::from_secs(60);
 
+/// How long a commit on Citus tries to lock its tables before it is rolled back: as long as its
+/// transaction has taken, within these limits.
+pub const CITUS_PATIENCE_MIN: Duration = Duration::from_secs(3);
+pub const CITUS_PATIENCE_MAX: Duration = Duration::from_secs(60);
+/// How often it looks whether a table is free, while new queries are held back.
+pub const CITUS_DRAIN_INTERVAL: Duration = Duration::from_millis(1);
+
 /// How many tables get a session that holds new queries back, while a migration takes its locks.
 pub const LOCK_GATES_MAX: usize = 16;
 /// How often the locks are sampled to find the busiest of those tables.

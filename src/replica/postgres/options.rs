@@ -30,6 +30,8 @@ pub struct ReplicaOptions {
     /// How long readers may block replication before they are canceled. With `None`, they never
     /// are.
     pub cancel_readers_after: Option<Duration>,
+    /// Whether a commit on Citus locks its tables against queries.
+    pub citus_table_locks: bool,
     pub shared_keys: Arc<SharedKeyRules>,
     /// Whether a switchover has moved the application away from these servers, so that it may
     /// return to them.
@@ -51,6 +53,7 @@ impl Default for ReplicaOptions {
             prefetch_sessions: PREFETCH_SESSIONS,
             standby_readers: true,
             cancel_readers_after: None,
+            citus_table_locks: true,
             shared_keys: Arc::default(),
             was_primary: false,
             own_consumers: Vec::new(),

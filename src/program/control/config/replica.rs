@@ -55,6 +55,8 @@ pub struct PostgresReplicaConfig {
     /// How long readers may block replication before they are canceled. `None` means that they
     /// never are.
     pub cancel_readers_after: Option<Duration>,
+    /// Whether a commit on Citus locks its tables against queries.
+    pub citus_table_locks: bool,
     /// The table size, in bytes, from which a copy is not staged.
     pub direct_copy_from: u64,
     /// The staged bytes above which streams pause.

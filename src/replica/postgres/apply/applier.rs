@@ -188,8 +188,11 @@ impl ServerApplier {
             .await;
         if locks::conflict(&applied).is_some() {
             // untorn may be blocking itself, with a background build or with a large transaction
-            // that is written early. Both give way.
-            if let Some(follower) = &self.follower {
+            // that is written early. Both give way, unless every commit locks its tables, because a
+            // build would then never end.
+            if let Some(follower) = &self.follower
+                && !(self.options.citus_table_locks && follower.selection().is_for_citus)
+            {
                 follower.cancel_blocking_build(self.connection.lock_wait());
             }
             self.large_transactions.clear();

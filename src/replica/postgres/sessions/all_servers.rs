@@ -49,6 +49,7 @@ impl Sessions {
         cache: &Arc<VersionedCache>,
         owner: &Owner,
         durable: bool,
+        citus_table_locks: bool,
         commit_log: Option<Arc<dyn JointCommitLog>>,
     ) -> Result<(Self, ProgressRow), TabletError> {
         // The previous owner's epoch is already fenced in the log, so it cannot decide another
@@ -59,7 +60,8 @@ impl Sessions {
         };
         let mut opened = Vec::new();
         for target in servers.targets() {
-            let session = ReplicaSession::open(target, owner, durable, leftovers).await;
+            let session =
+                ReplicaSession::open(target, owner, durable, citus_table_locks, leftovers).await;
             // An unreachable server must not prevent the others from committing what the log has
             // decided.
             let should_continue = matches!(session, Ok(_) | Err(TabletError::Indeterminate(_)));

@@ -1,17 +1,14 @@
 //! Support for a Citus coordinator as the replica server.
 //!
 //! Citus commits the coordinator's part, including `untorn.progress`, and then the workers' parts
-//! one by one. There is no snapshot across all nodes. Each commit therefore takes an advisory lock
-//! that readers can take in shared mode. Nothing is written while a worker has not committed its
-//! part, because a DELETE would miss the rows that are only prepared there.
+//! one by one. There is no snapshot across all nodes. Each commit therefore locks readers out
+//! (`citus_locks`). Nothing is written while a worker has not committed its part, because a DELETE
+//! would miss the rows that are only prepared there.
 
+use super::citus_locks::{ADVISORY_LOCK, TableLocks};
 use tokio_postgres::error::SqlState;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, Target};
 
-/// Commits under the advisory lock. Citus holds a transaction's locks until its workers have
-/// acknowledged the commit. The lock's first key is "unto" in ASCII.
-const COMMIT: &str =
-    "SET CONSTRAINTS ALL IMMEDIATE; SELECT pg_catalog.pg_advisory_xact_lock(1970173039, 2); COMMIT";
 const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
 
 /// Citus needs a statement's array values to plan it. And unless the coordinator's commit is
@@ -35,17 +32,24 @@ pub struct CitusSession {
     /// Citus only warns if a worker misses a commit, so the workers are checked again after each
     /// warning. This is the session's warning count at the last successful check.
     verified_warnings: Option<u64>,
+    /// `None` if only the advisory lock is taken.
+    table_locks: Option<Box<TableLocks>>,
 }
 
 impl CitusSession {
     /// Configures the session for Citus. Returns `None` if Citus is not installed.
-    pub async fn set_up(sql: &mut Sql) -> Result<Option<Self>, Failure> {
+    pub async fn set_up(
+        sql: &mut Sql,
+        target: &Target,
+        locks_tables: bool,
+    ) -> Result<Option<Self>, Failure> {
         sql.adapt_to_citus().await?;
         if !sql.has_citus() {
             return Ok(None);
         }
         sql.text(SETTINGS).await?;
-        Ok(Some(Self { verified_warnings: None }))
+        let table_locks = locks_tables.then(|| Box::new(TableLocks::new(target)));
+        Ok(Some(Self { verified_warnings: None, table_locks }))
     }
 
     /// Sets up a transaction that has just started.
@@ -65,9 +69,14 @@ impl CitusSession {
         sql.text(&for_workers).await.map(drop)
     }
 
-    /// Commits once no reader holds the shared lock.
-    pub async fn commit(sql: &mut Sql) -> Result<(), Failure> {
-        sql.text(COMMIT).await.map(drop)
+    /// Commits while no reader can see a part of it. New queries may be held back for
+    /// `brief_ms`.
+    pub async fn commit(&mut self, sql: &mut Sql, brief_ms: u64) -> Result<(), Failure> {
+        sql.text("SET CONSTRAINTS ALL IMMEDIATE").await?;
+        if let Some(table_locks) = &mut self.table_locks {
+            Box::pin(table_locks.take(sql, brief_ms)).await?;
+        }
+        sql.text(&format!("{ADVISORY_LOCK}; COMMIT")).await.map(drop)
     }
 }
 

@@ -9,6 +9,7 @@ pub mod all_servers;
 pub mod allowance;
 pub mod assistants;
 pub mod citus;
+mod citus_locks;
 pub mod joint_commit;
 pub mod positions;
 pub mod records;

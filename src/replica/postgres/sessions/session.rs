@@ -92,8 +92,8 @@ impl ReplicaSession {
     /// owner's lost sessions, takes over the progress row, and returns the server's progress. All
     /// earlier commits are durable afterward.
     ///
-    /// `durable` selects synchronous commits. `leftovers` is set if the replica has several
-    /// servers.
+    /// `durable` selects synchronous commits, and `citus_table_locks` is the key of that name.
+    /// `leftovers` is set if the replica has several servers.
     ///
     /// # Errors
     /// The server is unreachable, denies a privilege, belongs to another log, or has seen a higher
@@ -102,6 +102,7 @@ impl ReplicaSession {
         target: &Target,
         owner: &Owner,
         durable: bool,
+        citus_table_locks: bool,
         leftovers: Option<Leftovers>,
     ) -> Result<(Self, ProgressRow), TabletError> {
         let label = target.label();
@@ -124,7 +125,8 @@ impl ReplicaSession {
             "SET synchronous_commit = {synchronous}; SET lock_timeout = {WRITE_LOCK_TIMEOUT_MS}"
         );
         sql.text(&settings).await.map_err(to_error)?;
-        let citus = CitusSession::set_up(&mut sql).await.map_err(to_error)?;
+        let citus =
+            CitusSession::set_up(&mut sql, target, citus_table_locks).await.map_err(to_error)?;
         Ok((Self { citus, ..Self::new(sql, target, gid_prefix) }, progress))
     }
 
@@ -320,8 +322,8 @@ impl ReplicaSession {
     /// If there is no response to COMMIT, the outcome is unknown.
     pub async fn commit(&mut self) -> Result<(), Failure> {
         self.has_rolled_back = false;
-        if self.citus.is_some() {
-            return CitusSession::commit(&mut self.sql).await;
+        if let Some(citus) = &mut self.citus {
+            return citus.commit(&mut self.sql, self.ddl_lock_timeout_ms).await;
         }
         self.sql.text("SET CONSTRAINTS ALL IMMEDIATE; COMMIT").await.map(|_| ())
     }

@@ -177,6 +177,7 @@ impl Connection {
             self.tables.versioned(),
             &owner,
             self.options.synchronous_commit,
+            self.options.citus_table_locks,
             self.commit_log()?,
         )
         .await;

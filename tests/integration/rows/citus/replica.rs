@@ -58,7 +58,7 @@ async fn replicating() -> (Postgres, Cluster, Daemon) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
+async fn keys_move_between_shards_and_readers_see_one_cut() {
     let (source, cluster, mut daemon) = replicating().await;
     let writer = source.connect().await;
     let reader = cluster.nodes[0].connect().await;
@@ -69,7 +69,7 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
         }
     });
 
-    // Citus has no snapshots across nodes, so a reader shares an advisory lock with untorn.
+    // Readers that were written for 0.5.0 share an advisory lock with untorn.
     let locked = "BEGIN; SELECT pg_advisory_xact_lock_shared(1970173039, 2); SELECT balance FROM accounts \
          ORDER BY id; COMMIT";
     let mut reads = 0;
@@ -77,10 +77,12 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
         daemon.kill();
         daemon.start();
         let read = || {
-            let balances = tokio::task::block_in_place(|| {
-                futures::executor::block_on(execute(&reader, locked))
-            });
-            assert_balanced(balances.iter().map(String::as_str));
+            for query in [locked, "SELECT balance FROM accounts"] {
+                let balances = tokio::task::block_in_place(|| {
+                    futures::executor::block_on(execute(&reader, query))
+                });
+                assert_balanced(balances.iter().map(String::as_str));
+            }
             balanced_rows(&daemon, "accounts")
         };
         reads += watch(&daemon, read).await;
@@ -109,6 +111,53 @@ async fn keys_move_between_shards_and_readers_who_share_the_lock_see_one_cut() {
     // `events` has no key, and has identical rows.
     source.execute("DELETE FROM events").await;
     until_status_contains(&daemon, "Citus cannot update or delete one of the identical rows").await;
+}
+
+/// Writes to two tables.
+const CHANGE: &str =
+    "UPDATE kinds SET name = 'new' WHERE id = 1; UPDATE accounts SET balance = 0 WHERE id = 1";
+const IS_CHANGED: &str = "SELECT 1 FROM accounts WHERE balance = 0";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_report_delays_commits_and_no_other_reader() {
+    let (source, cluster, mut daemon) = replicating().await;
+    let replica = &cluster.nodes[0];
+    let report = replica.connect().await;
+    let process = execute(&report, "SELECT pg_backend_pid()").await.remove(0);
+    execute(&report, "BEGIN; SELECT count(*) FROM accounts").await;
+
+    source.execute(CHANGE).await;
+    until_status_contains(&daemon, &format!("held by process {process} ")).await;
+    assert_eq!(replica.execute(IS_CHANGED).await, [""; 0]);
+    assert_eq!(execute(&report, "SELECT name FROM kinds WHERE id = 1").await, ["a"]);
+    execute(&report, "COMMIT").await;
+    replica.until_rows(IS_CHANGED).await;
+
+    assert!(daemon.terminate().success());
+    daemon.add_keys("replica", "citus_table_locks = false");
+    execute(&report, "BEGIN; SELECT count(*) FROM accounts").await;
+    source.execute("UPDATE accounts SET balance = 1 WHERE id = 1").await;
+    daemon.start();
+    replica.until_rows("SELECT 1 FROM accounts WHERE balance = 1").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn short_readers_that_always_overlap_do_not_stop_commits() {
+    let (source, cluster, _daemon) = replicating().await;
+    let replica = &cluster.nodes[0];
+    let read_until_changed = async |table: &str| {
+        let reader = replica.connect().await;
+        let pause = format!("SELECT count(*) FROM {table}; SELECT pg_sleep(0.02)");
+        while execute(&reader, IS_CHANGED).await.is_empty() {
+            execute(&reader, &pause).await;
+        }
+    };
+    let readers = (0..8).map(|nth| read_until_changed(["accounts", "kinds"][nth % 2]));
+    let change = async {
+        replica.until_rows("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'").await;
+        source.execute(CHANGE).await;
+    };
+    tokio::join!(futures::future::join_all(readers), change);
 }
 
 #[tokio::test(flavor = "multi_thread")]

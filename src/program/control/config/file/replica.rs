@@ -121,6 +121,9 @@ sections! {
         /// [block replication](../concepts/application-impact.md#locks-at-the-replica)
         #[key(requires = POSTGRES_REPLICA, otherwise = "no limit", example = "30s")]
         pub cancel_readers_after: Option<Duration>,
+        /// Whether plain queries on Citus [see whole commits](../guides/citus.md#consistent-reads)
+        #[key(requires = POSTGRES_REPLICA)]
+        pub citus_table_locks: bool = true,
         /// Where rows wait until they are applied: in the data directory, or
         /// [beside the log](../guides/standby.md#without-a-data-directory)
         #[key(requires = POSTGRES_REPLICA)]

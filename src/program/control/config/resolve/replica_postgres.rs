@@ -67,6 +67,7 @@ impl Resolver<'_> {
             schemas: Arc::new(schemas),
             reject_writes: section.reject_writes,
             cancel_readers_after: section.cancel_readers_after,
+            citus_table_locks: section.citus_table_locks,
             direct_copy_from: section.direct_copy_from.0,
             staging_limit: (staging_limit > 0).then_some(staging_limit),
             batch_interval: section.batch_interval,
