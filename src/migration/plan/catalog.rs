@@ -208,6 +208,13 @@ impl Catalog {
         names.into_iter().map(str::to_owned).collect()
     }
 
+    /// Returns the quoted names of the tables and other objects that `old` lacks.
+    #[must_use]
+    pub fn new_names(&self, old: &Self) -> Vec<String> {
+        let added = self.differing_from(old).filter(|(id, _)| !old.units.contains_key(id));
+        added.filter_map(|(_, unit)| unit.name.clone()).collect()
+    }
+
     /// Whether `other` lacks one of this catalog's types or extensions, or describes it
     /// differently.
     #[must_use]

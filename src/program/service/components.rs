@@ -334,6 +334,7 @@ fn replica_options(
     }
     let missing = replica::MissingPolicy {
         create_tables: replica.create_tables,
+        guards_tables: replica.reject_writes,
         add_columns: replica.add_columns,
         adopts_rows: replica.adopts_rows,
         ..Default::default()

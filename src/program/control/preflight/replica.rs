@@ -25,6 +25,7 @@ impl ConnectReport {
         tables.dedup_by(|a, b| a.name == b.name);
         let missing = MissingPolicy {
             create_tables: config.create_tables,
+            guards_tables: config.reject_writes,
             add_columns: config.add_columns,
             adopts_rows: config.adopts_rows,
             follows: config.follow_schema,

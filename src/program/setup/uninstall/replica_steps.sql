@@ -9,7 +9,7 @@ SELECT 'drop' AS stage,
 FROM pg_trigger
 JOIN pg_proc p ON p.oid = tgfoid
 JOIN pg_namespace n ON n.oid = pronamespace
-WHERE tgname = 'untorn_guard' AND nspname IN ('untorn', 'untorn_notes_guard')
+WHERE tgname = 'untorn_guard' AND nspname IN ('pg_catalog', 'untorn', 'untorn_notes_guard')
 
 UNION ALL
 SELECT 'schema', format('ALTER %sDATABASE %I RESET default_transaction_read_only;',

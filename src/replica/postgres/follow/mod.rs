@@ -70,6 +70,7 @@ use crate::comparisons::backfills::backfilled_columns;
 use crate::limits::{SCHEMA_READ_TIMEOUT, SEQUENCES_ADVANCE_DELAY, SEQUENCES_ADVANCE_EVERY};
 use crate::locks::LockWait;
 use crate::options::ReplicaOptions;
+use crate::promotion::guard::guard_new_tables;
 use crate::promotion::sequences::{self, Readings};
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
@@ -122,6 +123,8 @@ pub(crate) struct Follower {
     own_consumers: Vec<String>,
     /// Whether rows that violate a unique constraint stop replication, instead of removing it.
     keeps_constraints: bool,
+    /// Whether a new table rejects other clients' writes.
+    guards_tables: bool,
     readiness: Mutex<readiness::Readiness>,
     readiness_read_at: Mutex<readiness::ReadAt>,
     /// The readers of the sources' catalogs, in the order of `source_targets`. Each has its own
@@ -283,6 +286,7 @@ impl Follower {
         Self {
             own_consumers: options.own_consumers.clone(),
             keeps_constraints: options.was_primary && sources.len() > 1,
+            guards_tables: options.missing.guards_tables,
             readiness: Mutex::default(),
             readiness_read_at: Mutex::default(),
             migration_locks: LockWait::new(targets.clone(), cancel_after),
@@ -470,6 +474,12 @@ impl Follower {
             forget_layouts_of(&session.sql, &outcome.exactly_cast).await?;
             // So would a later table with the name of a dropped one.
             forget_layouts_of(&session.sql, &outcome.dropped_tables).await?;
+
+            if self.guards_tables {
+                let mut new = describer.catalog().new_names(&outcome.initial);
+                new.retain(|name| sources.published.contains_key(name));
+                Box::pin(guard_new_tables(&mut session.sql, &new)).await?;
+            }
         }
         // Rows become visible only after one of these stages.
         if outcome.is_ok()

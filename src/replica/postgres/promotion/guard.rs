@@ -5,9 +5,12 @@
 //! All triggers call one function. Writes are allowed again by replacing that function's body,
 //! because dropping the triggers would have to wait for every reader.
 //!
-//! A dump without the schema `untorn` contains the triggers. So they call an *outer* function, which
-//! has a schema of its own. It rejects writes only if the *inner* function `untorn.guard()` does too.
+//! A dump contains the triggers, and one of single tables contains no function. So a trigger names
+//! only built-in functions, and its condition calls `reject` by name, while PUBLIC may use that
+//! function's schema. It raises an error only if the *inner* function `untorn.guard()` would too.
 //! A restored dump thus accepts writes, and so does a replica that version 0.3.0 has promoted.
+//!
+//! The triggers that earlier releases have created call an *outer* function, which is like `reject`.
 
 use super::begin_before_promotion;
 use crate::error::sql_state;
@@ -18,14 +21,10 @@ use tokio_postgres::error::SqlState;
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
-/// The outer function's schema. No version of untorn replicates a schema with this prefix. If the
-/// role may not create it, the triggers call the inner function.
+/// The schema of `reject` and the outer function. No version of untorn replicates a schema with this
+/// prefix. If the role may not create it, the triggers call the inner function.
 const SCHEMA: &str = "untorn_notes_guard";
 
-/// The inner function's body while writes are rejected.
-const REJECT: &str = "BEGIN RAISE read_only_sql_transaction USING
-    MESSAGE = pg_catalog.format('table %I is a replica', TG_TABLE_NAME),
-    HINT = 'Write to its source, or run untorn promote.'; END";
 /// The body of both functions while writes are accepted.
 const ACCEPT: &str = "BEGIN RETURN NULL; END";
 
@@ -34,32 +33,47 @@ const ACCEPT: &str = "BEGIN RETURN NULL; END";
 const UNGUARDED: &str = include_str!("unguarded_tables.sql");
 
 /// What the triggers do with an application's writes.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) enum Writes {
     Rejected,
     Accepted,
 }
 
 impl Writes {
-    fn inner_body(self) -> &'static str {
+    fn inner_body(self) -> String {
         match self {
-            Self::Rejected => REJECT,
-            Self::Accepted => ACCEPT,
+            Self::Rejected => raise("TG_TABLE_NAME"),
+            Self::Accepted => ACCEPT.to_owned(),
         }
     }
 
     fn outer_body(self) -> String {
-        // A snapshot from before the switch sees no rejecting function, and must not write either.
         match self {
-            Self::Rejected => format!(
-                "BEGIN IF ARRAY(SELECT nspname FROM pg_catalog.pg_proc
-    JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
-    WHERE proname = 'guard' AND nspname IN ('untorn', '{SCHEMA}') AND prosrc <> '{ACCEPT}'
-) = '{{{SCHEMA}}}' THEN RETURN NULL; END IF; {REJECT}; END"
-            ),
+            Self::Rejected => raise_like_inner("TG_TABLE_NAME", "RETURN NULL"),
             Self::Accepted => ACCEPT.to_owned(),
         }
     }
+}
+
+/// Returns the block that rejects a write to the table whose name this expression gives.
+fn raise(table: &str) -> String {
+    format!(
+        "BEGIN RAISE read_only_sql_transaction USING
+    MESSAGE = pg_catalog.format('table %I is a replica', {table}),
+    HINT = 'Write to its source, or run untorn promote.'; END"
+    )
+}
+
+/// Like [`raise`], but the block runs the statement `accept` unless the inner function rejects.
+fn raise_like_inner(table: &str, accept: &str) -> String {
+    // A snapshot from before the switch sees no rejecting function, and must not write either.
+    format!(
+        "BEGIN IF ARRAY(SELECT nspname FROM pg_catalog.pg_proc
+    JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
+    WHERE proname = 'guard' AND nspname IN ('untorn', '{SCHEMA}') AND prosrc <> '{ACCEPT}'
+) = '{{{SCHEMA}}}' THEN {accept}; END IF; {}; END",
+        raise(table)
+    )
 }
 
 /// The functions, as the catalog shows them.
@@ -68,6 +82,8 @@ struct Functions {
     inner_body: Option<String>,
     outer_body: Option<String>,
     may_create_schema: bool,
+    /// Whether the triggers' conditions call `reject`.
+    is_schema_public: bool,
 }
 
 impl Functions {
@@ -78,13 +94,57 @@ impl Functions {
             inner_body: row.try_get("inner_body")?,
             outer_body: row.try_get("outer_body")?,
             may_create_schema: row.try_get("may_create_schema")?,
+            is_schema_public: row.try_get("is_schema_public")?,
         })
     }
 
     /// Whether the triggers treat writes this way.
     fn make(&self, writes: Writes) -> bool {
+        let is_outer_right = |body: &String| {
+            *body == writes.outer_body() && self.is_schema_public == (writes == Writes::Rejected)
+        };
         self.inner_body.as_deref().unwrap_or(ACCEPT) == writes.inner_body()
-            && self.outer_body.as_ref().is_none_or(|body| *body == writes.outer_body())
+            && self.outer_body.as_ref().is_none_or(is_outer_right)
+    }
+
+    /// Whether [`SCHEMA`] is untorn's, or will be.
+    fn has_schema(&self) -> bool {
+        self.may_create_schema || self.outer_body.is_some()
+    }
+
+    /// Returns the statement that creates a table's trigger.
+    fn trigger_sql(&self, table: &str) -> String {
+        let action = if self.has_schema() {
+            // The condition raises an error or is false, so this function is never called. A
+            // promoted server parses the condition for each write, so keep it small. Role 0 is
+            // PUBLIC.
+            format!(
+                "WHEN (pg_catalog.has_schema_privilege(
+                    '0'::oid, pg_catalog.to_regnamespace('{SCHEMA}'), 'USAGE') IS TRUE
+                AND pg_catalog.query_to_xml(
+                    pg_catalog.concat('SELECT FROM {SCHEMA}.reject(', {}::regclass::oid, ')'),
+                    false, false, '') IS NULL)
+                EXECUTE FUNCTION pg_catalog.suppress_redundant_updates_trigger()",
+                literal(table)
+            )
+        } else {
+            "EXECUTE FUNCTION untorn.guard()".to_owned()
+        };
+        format!(
+            "CREATE OR REPLACE TRIGGER untorn_guard
+             BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table} {action}"
+        )
+    }
+
+    /// Returns those of these tables that lack the trigger: first the ones on which the role may
+    /// create it, and then the others.
+    async fn unguarded(&self, sql: &mut Sql, oids: &[u32]) -> Result<[Vec<String>; 2], Failure> {
+        let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+        for row in sql.query(UNGUARDED, &[&oids, &self.has_schema()]).await? {
+            let list = if row.try_get("is_allowed")? { &mut allowed } else { &mut denied };
+            list.push(row.try_get("name")?);
+        }
+        Ok([allowed, denied])
     }
 }
 
@@ -115,10 +175,19 @@ pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<S
         // The existing triggers follow their function.
         statements.push(format!("ALTER FUNCTION untorn.guard() SET SCHEMA {SCHEMA}"));
     }
-    if functions.may_create_schema || functions.outer_body.is_some() {
+    if functions.has_schema() {
         statements.push(define(SCHEMA, &writes.outer_body()));
+        let table = "(SELECT relname FROM pg_catalog.pg_class WHERE oid = $1)";
+        statements.push(match writes {
+            Writes::Rejected => format!(
+                "CREATE OR REPLACE FUNCTION {SCHEMA}.reject(oid) RETURNS void LANGUAGE plpgsql AS {};
+                 GRANT USAGE ON SCHEMA {SCHEMA} TO PUBLIC",
+                literal(&raise_like_inner(table, "RETURN"))
+            ),
+            Writes::Accepted => format!("REVOKE USAGE ON SCHEMA {SCHEMA} FROM PUBLIC"),
+        });
     }
-    statements.push(define("untorn", writes.inner_body()));
+    statements.push(define("untorn", &writes.inner_body()));
     Ok(Some(statements.join("; ")))
 }
 
@@ -183,29 +252,43 @@ async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Unguarded, Fai
     }
 }
 
+/// Creates the trigger on these tables, which the open transaction has created, so that no client
+/// finds them without it. Where that needs untorn's own function, it is left to [`guard`].
+pub(crate) async fn guard_new_tables(sql: &mut Sql, quoted: &[String]) -> Result<(), Failure> {
+    if quoted.is_empty() {
+        return Ok(());
+    }
+    let functions = Functions::read(sql).await?;
+    if functions.has_schema() {
+        let oids = find_tables(sql, quoted).await?;
+        let [tables, _] = functions.unguarded(sql, &oids).await?;
+        let statements = Vec::from_iter(tables.iter().map(|table| functions.trigger_sql(table)));
+        sql.text(&statements.join(";")).await?;
+    }
+    Ok(())
+}
+
+/// Returns the OIDs of those of these tables that exist.
+pub(super) async fn find_tables(sql: &mut Sql, quoted: &[String]) -> Result<Vec<u32>, Failure> {
+    let find = "SELECT to_regclass(name)::oid AS oid FROM unnest($1::text[]) AS name";
+    let rows = sql.query(find, &[&quoted]).await?;
+    Ok(rows.iter().filter_map(|row| row.get("oid")).collect())
+}
+
 /// Creates the trigger on each table that lacks it.
 pub(super) async fn create_triggers(sql: &mut Sql, oids: &[u32]) -> Result<Unguarded, Failure> {
-    let mut unguarded = Unguarded::default();
-    let mut tables: Vec<String> = Vec::new();
-    for row in sql.query(UNGUARDED, &[&oids]).await? {
-        let list = if row.try_get("is_allowed")? { &mut tables } else { &mut unguarded.denied };
-        list.push(row.try_get("name")?);
-    }
+    let functions = Functions::read(sql).await?;
+    let [tables, denied] = functions.unguarded(sql, oids).await?;
+    let mut unguarded = Unguarded { denied, ..Unguarded::default() };
     if tables.is_empty() {
         return Ok(unguarded);
     }
     sql.adapt_to_citus().await?;
-    let schema = if Functions::read(sql).await?.outer_body.is_some() { SCHEMA } else { "untorn" };
 
     for chunk in tables.chunks(GUARDS_PIPELINED) {
         // The next synchronous commit flushes them all, and a lost one is created again.
-        let create = |table| {
-            format!(
-                "SET LOCAL synchronous_commit = off;
-             CREATE OR REPLACE TRIGGER untorn_guard
-             BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table}
-             EXECUTE FUNCTION {schema}.guard()"
-            )
+        let create = |table: &String| {
+            format!("SET LOCAL synchronous_commit = off; {}", functions.trigger_sql(table))
         };
         let statements: Vec<String> = chunk.iter().map(create).collect();
 

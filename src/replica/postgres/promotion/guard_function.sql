@@ -1,5 +1,6 @@
--- Returns the bodies of the functions `guard` in the schemas untorn and $1, and whether $1 can be
--- created. A schema $1 that another role has created, as by restoring a dump, is not used.
+-- Returns the bodies of the functions `guard` in the schemas untorn and $1, whether everybody may use
+-- $1, and whether it can be created. A schema $1 that another role has created, as by restoring a
+-- dump, is not used.
 WITH own AS (
     SELECT nspowner FROM pg_catalog.pg_namespace WHERE nspname = 'untorn'
 ), guards AS (
@@ -9,6 +10,7 @@ WITH own AS (
 )
 SELECT (SELECT prosrc FROM guards WHERE nspname = 'untorn') AS inner_body,
     (SELECT prosrc FROM guards WHERE nspname = $1::text) AS outer_body,
+    pg_catalog.has_schema_privilege('public', pg_catalog.to_regnamespace($1::text), 'USAGE') IS TRUE AS is_schema_public,
     pg_catalog.to_regnamespace($1::text) IS NULL
         AND pg_catalog.has_database_privilege(pg_catalog.current_database(), 'CREATE')
         AND pg_catalog.pg_get_userbyid((TABLE own)) IS NOT DISTINCT FROM current_user

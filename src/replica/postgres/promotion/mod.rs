@@ -9,7 +9,7 @@
 //! if their transaction log is lost.
 
 pub mod acknowledged;
-mod guard;
+pub(crate) mod guard;
 pub(crate) mod interleave;
 pub(crate) mod jobs;
 mod large_objects;

@@ -424,9 +424,7 @@ impl Side {
             .map(|table| quoted(table))
             .collect();
         let guard = async {
-            let find = "SELECT to_regclass(name)::oid AS oid FROM unnest($1::text[]) AS name";
-            let rows = self.sql.query(find, &[&names]).await?;
-            let oids: Vec<u32> = rows.iter().filter_map(|row| row.get("oid")).collect();
+            let oids = guard::find_tables(&mut self.sql, &names).await?;
             let guard::Unguarded { denied, busy } =
                 guard::create_triggers(&mut self.sql, &oids).await?;
             match busy.into_iter().next() {

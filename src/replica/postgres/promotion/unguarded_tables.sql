@@ -1,5 +1,5 @@
 -- Returns those of the tables $1, their partitions and their ancestors that lack the trigger, and
--- whether the role may create it.
+-- whether the role may create it. $2 says whether a trigger with a built-in function counts.
 WITH RECURSIVE below (part) AS (
     SELECT pg_catalog.unnest($1::oid[])
     UNION
@@ -20,7 +20,8 @@ WHERE (SELECT relkind FROM pg_catalog.pg_class WHERE oid = part) IN ('r', 'p') A
     SELECT FROM pg_catalog.pg_trigger
     JOIN pg_catalog.pg_proc p ON p.oid = tgfoid
     JOIN pg_catalog.pg_namespace n ON n.oid = pronamespace
-    -- A trigger from a restored dump calls a function that untorn cannot switch.
-    JOIN pg_catalog.pg_namespace own ON own.nspname = 'untorn' AND own.nspowner = n.nspowner
+    JOIN pg_catalog.pg_namespace own ON own.nspname = 'untorn'
     WHERE tgrelid = part AND tgname = 'untorn_guard'
+        -- A trigger from a restored dump may call a function that untorn cannot switch.
+        AND CASE n.nspname WHEN 'pg_catalog' THEN $2::boolean ELSE own.nspowner = n.nspowner END
 )

@@ -10,6 +10,7 @@ use super::find::{Lineage, TableLookupError, mismatch};
 use super::names::{parts, quoted, relation_expr, type_in_sql};
 use super::partitions;
 use crate::error::sql_state;
+use crate::promotion::guard::guard_new_tables;
 use crate::tables::policy::LookupPolicy;
 use rustc_hash::FxBuildHasher;
 use std::collections::{BTreeMap, BTreeSet};
@@ -177,6 +178,9 @@ pub(super) async fn table(
     created.map_err(|failure| {
         ddl_error(failure, absent("does not exist, and the role may not create it"))
     })?;
+    if policy.missing.guards_tables {
+        Box::pin(guard_new_tables(sql, &[name])).await?;
+    }
     Ok(())
 }
 

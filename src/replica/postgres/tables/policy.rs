@@ -10,6 +10,8 @@ pub(crate) const CURRENT_VERSION: u32 = 0;
 pub struct MissingPolicy {
     /// Whether a missing table is created.
     pub create_tables: bool,
+    /// Whether a table that is created rejects other clients' writes from the start.
+    pub guards_tables: bool,
     /// Whether a missing column is added.
     pub add_columns: bool,
     /// Whether the replica follows the sources' schemas. What a lookup creates is then provisional,

@@ -15,6 +15,7 @@ pub enum Scope {
     Everything,
     /// This is for a replica, and for both sides of an installation with a way back.
     WithoutUntorn,
+    Table(&'static str),
 }
 
 /// One server for each version, because a dump need not restore on another version.
@@ -42,9 +43,11 @@ impl RestoreServers {
         let file = tempfile::NamedTempFile::new()?;
         let mut dump = without_user_settings(Command::new(programs.join("pg_dump")));
         dump.args(["--format=custom", "--file"]).arg(file.path());
-        if scope == Scope::WithoutUntorn {
-            dump.arg("--exclude-schema=untorn");
-        }
+        dump.args(match scope {
+            Scope::Everything => None,
+            Scope::WithoutUntorn => Some("--exclude-schema=untorn".to_owned()),
+            Scope::Table(name) => Some(format!("--table={name}")),
+        });
         run(dump.arg(server.url("postgres")))?;
 
         let mut restore = without_user_settings(Command::new(programs.join("pg_restore")));

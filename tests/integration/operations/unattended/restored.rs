@@ -36,10 +36,38 @@ async fn only_the_replica_itself_rejects_writes() {
     assert_rejected(&older).await;
 
     let servers = RestoreServers::start([site.replica.programs().to_owned()].into()).await;
+    let restored = servers.restore(&site.replica, Scope::Table("t")).await.unwrap();
+    execute(&restored, WRITE).await;
     let restored = servers.restore(&site.replica, Scope::WithoutUntorn).await.unwrap();
     execute(&restored, WRITE).await;
     // The database may become a source with a way back, which has such a schema too.
     execute(&restored, &format!("CREATE SCHEMA untorn; {WRITE}")).await;
 
     execute(&replica, &format!("{ACCEPT_AS_IN_0_3_0}; {WRITE}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_table_gets_its_trigger_in_the_transaction_that_creates_it() {
+    let site = Site::start(1, "CREATE TABLE t (id int PRIMARY KEY)").await;
+    let watch = "CREATE TABLE created (xid xid8, kind text, name text);
+        CREATE FUNCTION note() RETURNS event_trigger SECURITY DEFINER LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO public.created SELECT pg_current_xact_id(), command_tag, object_identity
+            FROM pg_event_trigger_ddl_commands(); END $$;
+        CREATE EVENT TRIGGER note ON ddl_command_end EXECUTE FUNCTION note();
+        ALTER EVENT TRIGGER note ENABLE ALWAYS";
+    site.replica.execute(watch).await;
+    let create = "CREATE TABLE empty (id int PRIMARY KEY);
+        CREATE TABLE filled (id int PRIMARY KEY); INSERT INTO filled VALUES (1)";
+    site.sources[0].execute(create).await;
+
+    for table in ["public.empty", "public.filled"] {
+        let xids = format!(
+            "SELECT xid FROM created WHERE kind = 'CREATE TABLE' AND name = '{table}' LIMIT 1"
+        );
+        let xid = &site.replica.until_rows(&xids).await[0];
+        let triggers = format!(
+            "SELECT kind FROM created WHERE xid = '{xid}' AND name = 'untorn_guard on {table}'"
+        );
+        assert_eq!(site.replica.execute(&triggers).await, ["CREATE TRIGGER"], "{table}");
+    }
 }
