@@ -117,7 +117,8 @@ impl ReplicaSession {
         }
         let is_inserted = rows.inserted();
         let inserted = rows.subset(&is_inserted);
-        let statement = format!("{} ON CONFLICT DO NOTHING", insert(&inserted));
+        // Without RETURNING, Citus counts the skipped rows too.
+        let statement = format!("{} ON CONFLICT DO NOTHING RETURNING true", insert(&inserted));
         let values = parameters(&inserted, inserted.column_indexes());
         if self.write(info, &statement, &values).await? == inserted.count {
             return Ok(Some(rows.without(&is_inserted)));
