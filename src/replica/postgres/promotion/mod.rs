@@ -168,6 +168,7 @@ async fn migrate_primary(sql: &mut Sql) -> Result<(), Failure> {
 /// Starts a transaction and locks the progress row, so that nothing is applied until it ends.
 async fn lock_progress(sql: &mut Sql) -> Result<Progress, ReplicaError> {
     own_schema::migrate(sql).await?;
+    sql.adapt_to_citus().await?;
     sql.text("BEGIN").await?;
     let query = "SELECT log_id, started, position, streams::text AS streams
         FROM untorn.progress FOR UPDATE";
