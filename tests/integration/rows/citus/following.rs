@@ -23,7 +23,7 @@ const SCHEMA: &str = "
     INSERT INTO accounts SELECT i % 20, @ + i, repeat('m', 300) || @ + i, 'open', 1 FROM generate_series(1, 4000) i;
     INSERT INTO orders SELECT tenant_id, id, id FROM accounts LIMIT 50; INSERT INTO notes VALUES (@, 1); INSERT INTO events VALUES (1, 1), (2, 1)";
 
-const MIGRATIONS: [&str; 9] = [
+const MIGRATIONS: [&str; 10] = [
     "UPDATE events SET tenant_id = 3; UPDATE orders SET tenant_id = 7, account = NULL WHERE id % 2 = 0; INSERT INTO plans VALUES (2, 'paid'); INSERT INTO orders VALUES (0, 99999)",
     "ALTER TABLE accounts ADD paid boolean NOT NULL DEFAULT false; ALTER TABLE plans RENAME name TO title; UPDATE accounts SET paid = true WHERE id % 99 = 0",
     "ALTER TYPE state ADD VALUE 'closed'; CREATE INDEX ON orders (account); ALTER TABLE orders ADD CHECK (id > 0);
@@ -35,6 +35,7 @@ const MIGRATIONS: [&str; 9] = [
      CREATE TABLE visits_1 PARTITION OF visits FOR VALUES FROM (0) TO (10); INSERT INTO visits VALUES (@, 1)",
     "CREATE TABLE visits_2 PARTITION OF visits FOR VALUES FROM (10) TO (20); INSERT INTO visits VALUES (@, 11); DROP TABLE visits_1",
     "ALTER TABLE accounts ADD r float8 DEFAULT random(); ALTER TABLE purchases ALTER id TYPE bigint; TRUNCATE late",
+    "ALTER TABLE purchases ADD number bigint GENERATED ALWAYS AS IDENTITY",
     "DROP TABLE notes; ALTER TABLE accounts DROP paid; ALTER TABLE accounts ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON accounts USING (tenant_id = 1)",
 ];
 
@@ -105,9 +106,11 @@ async fn tables_are_distributed_and_follow_their_migrations() {
         ["400"]
     );
 
-    // After the promotion, the sequence and the trigger work for the application.
+    // After the promotion, the sequences and the trigger work for the application.
     untorn(&daemon, "the promotion", &["promote", "--yes"]);
     assert_eq!(coordinator.execute("SET ROLE shop; INSERT INTO accounts (tenant_id, mail) VALUES (77, 'new') RETURNING mail").await, ["new!"]);
+    let purchase = "SET ROLE shop; INSERT INTO purchases VALUES (77, 1) RETURNING number > 50";
+    assert_eq!(coordinator.execute(purchase).await, ["t"]);
 
     // Uninstalling removes untorn's role from the workers too, and keeps the rows.
     daemon.terminate();
