@@ -43,7 +43,14 @@ pub(super) async fn plan(server: &Server) -> Result<Plan, Failure> {
         keep_missing_changes(&server.sql, &mut plan).await?;
         plan.add(["DROP SCHEMA untorn CASCADE;".to_owned()]);
     }
-    plan.add(steps("owner")?);
+    if let Some(role) = &mut role {
+        let query = include_str!("kept_owner.sql");
+        let names = server.sql.query_cached(query, &[&server.role, &dropped_schemas]).await?;
+        role.kept_as = names.first().map(|row| row.try_get("name")).transpose()?;
+    }
+    if role.as_ref().is_none_or(|role| role.kept_as.is_none()) {
+        plan.add(steps("owner")?);
+    }
     plan.add(steps("comment")?);
     plan.add(steps("membership")?);
     if let Some(role) = role {

@@ -3,6 +3,9 @@
 //! All databases of a server share the role, so it is dropped only if no other one uses it. An
 //! administrator who is not a superuser must first *join* the role, that is, become its member, to
 //! take over its objects.
+//!
+//! A SECURITY DEFINER function would then run with the administrator's privileges. So a role that
+//! owns one keeps all its objects, which those functions may use, and loses its name and login.
 
 use super::plan::Plan;
 use super::server::Server;
@@ -30,6 +33,8 @@ pub(super) struct Role {
     is_used_here: bool,
     /// The other databases that need it.
     pub(super) used_by: BTreeSet<String>,
+    /// Its new name, which needs no quotes, if it keeps its objects.
+    pub(super) kept_as: Option<String>,
     /// The statements that restore the shared objects and privileges that those databases need.
     give_back: Vec<String>,
     /// The statement that removes its settings for this database.
@@ -70,6 +75,7 @@ impl Role {
             has_options: row.try_get("has_options")?,
             is_used_here,
             used_by: databases,
+            kept_as: None,
             give_back: row.try_get("give_back")?,
             reset: row.try_get("reset")?,
             forget_initial_privileges: row.try_get("forget_initial_privileges")?,
@@ -87,12 +93,22 @@ impl Role {
         let release = format!("REASSIGN OWNED BY {name} TO {administrator}; DROP OWNED BY {name};");
         plan.add(self.forget_initial_privileges.clone());
         plan.add(self.forget_worker_password.clone());
-        if is_dropped {
+        if is_dropped && let Some(owner) = &self.kept_as {
+            plan.add(self.reset.clone());
+            plan.add([format!(
+                "ALTER ROLE {name} NOLOGIN PASSWORD NULL; COMMENT ON ROLE {name} IS NULL; \
+                 ALTER ROLE {name} RENAME TO {owner};"
+            )]);
+            plan.notes.push(format!(
+                "role {name} becomes {owner}, without a login, and keeps its objects, because its \
+                 SECURITY DEFINER functions must not gain an administrator's privileges"
+            ));
+        } else if is_dropped {
             plan.add([format!("{release} DROP ROLE {name};")]);
         } else {
             let databases = Vec::from_iter(self.used_by.iter().map(String::as_str)).join(", ");
             plan.notes.push(format!("role {name} stays, because it is used in {databases}"));
-            if self.is_used_here {
+            if self.is_used_here && self.kept_as.is_none() {
                 // `release` also affects shared objects, such as databases. What the other
                 // databases need is restored in the same transaction.
                 let mut statements = vec![release];
