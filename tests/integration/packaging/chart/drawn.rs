@@ -147,8 +147,10 @@ impl Run {
                 return true;
             }
             // A new copy of a table waits if it would delete the rows that were kept.
-            if release.problems("server-removal").iter().any(|it| it.contains("skip --table")) {
-                release.exec(&["skip", "--table", "*", "--yes"]);
+            let problems = release.problems("server-removal");
+            if let Some((_, rest)) = problems.iter().find_map(|it| it.split_once("skip --table ")) {
+                let table = rest.split(['"', '`']).next().unwrap();
+                release.exec(&["skip", "--table", table, "--yes"]);
                 self.has_skipped = true;
             }
             // A rebuild forgets an excluded table, whose old rows then look like somebody else's.

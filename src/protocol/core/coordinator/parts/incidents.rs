@@ -110,9 +110,10 @@ impl Coordinator {
             .filter(|(_, table)| name == "*" || matches_table(name, table));
         let parts: Vec<_> = parts.collect();
 
-        // The rows of removed servers are given up only where a problem has named that loss.
+        // The rows of removed servers are given up only where a problem has named that loss. `*` is
+        // the remedy of other problems, and so does not name it.
         let mut tables = Vec::from_iter(self.tables_awaiting_permission());
-        tables.retain(|table| name == "*" || matches_table(name, table));
+        tables.retain(|table| matches_table(name, table));
         for table in &tables {
             self.handle_may_delete(now, table);
         }
