@@ -289,7 +289,8 @@ impl Inspector {
 
         for backfill in &self.row_findings().backfills {
             risks.push(format!(
-                "table {} lacks values, because untorn is {backfill}",
+                "table {} loses values: its older rows keep NULL, or another source's default, \
+                 because untorn is still {backfill}",
                 backfill.name
             ));
         }

@@ -16,10 +16,10 @@ use crate::names::Bound;
 use crate::object::{Facts, Id, Kind, Object, Schema, extension_as_parent};
 use crate::own::Saved;
 use crate::partitions::mirrors;
-use crate::replaced_columns::is_suspended;
 use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, ObjectScope, SchemaInputs};
 use crate::selection::Selection;
+use crate::suspended::is_suspended;
 use crate::translation;
 use crate::type_names::TypeNames;
 use crate::weak_forms::{Probe, is_left_to_promotion, is_plain_index, plain_index_id};
@@ -191,10 +191,8 @@ fn compare(
             || variants.is_some_and(|variants| comparer.disagreement(id, variants).is_some());
         let violated = wanted.filter(|wanted| ledger.violation(id, wanted).is_some());
         let awaited = wanted.and_then(|wanted| inputs.backfills.awaited_by(id, wanted, replica));
-        let (cause, sql) = match awaited {
-            Some(column) => (format!("waits for the backfill of column {column}"), None),
-            None => (cause, sql),
-        };
+        let cause =
+            awaited.map_or(cause, |column| format!("waits for the backfill of column {column}"));
         let object = id.to_string();
         differences.push(Difference {
             object,
@@ -309,7 +307,7 @@ impl<'a> Comparer<'a> {
     fn examine_source_object(&self, id: &Id, variants: &Variants<'_>) -> Option<Finding> {
         if let Some(mut cause) = self.disagreement(id, variants) {
             if self.replica.get(id).is_some_and(is_suspended) {
-                cause += ", and is suspended until they agree, because it reads a replaced column";
+                cause += ", and is suspended at the replica";
             }
             // Servers that share a table give its sequences different values on purpose.
             let is_sequence = id.kind == Kind::Sequence || id.is_identity();

@@ -27,7 +27,8 @@ use crate::merge::{
 use crate::object::{Id, Kind, Object, Schema};
 use crate::outline::Runner;
 use crate::partitions::mirrors;
-use crate::replaced_columns::{Version, suspended};
+use crate::replaced_columns::{SUSPENDED, Version};
+use crate::suspended::suspended;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -311,8 +312,9 @@ impl Situation<'_> {
             if self.is_outdated(id, view)
                 && tables.any(|table| view.mentions(table))
                 && versions.any(|version| known.substitutes_column(version))
+                && let Some(suspended) = suspended(id, view, SUSPENDED)
             {
-                goal.put(id, &suspended(id, view));
+                goal.put(id, &suspended);
             }
         }
     }

@@ -27,6 +27,7 @@
 //! [`own`] keeps the objects that the replica's users have created, and `weak_forms` has what takes
 //! the place of a violated constraint. [`settings`] has those that a source's expressions depend on.
 //! [`unreadable`] makes the queries of a table fail while the replica lacks its rows.
+//! `backfills` hides a column that lacks values, and `suspended` makes a view or policy fail.
 //! [`failover`] covers what differs on purpose between a primary and a replica.
 
 mod access;
@@ -73,6 +74,7 @@ mod selection;
 pub mod settings;
 mod source_schema;
 mod steps;
+mod suspended;
 mod swap;
 mod tokens;
 pub mod translation;
@@ -84,7 +86,7 @@ mod watch;
 mod weak_forms;
 
 pub use access::{Access, Exposure};
-pub use backfills::Backfills;
+pub use backfills::{Backfills, UNFILLED_PREFIX, real_name};
 pub use builds::{GiveWay, build};
 pub use catalog::{Catalog, SourceCatalogs, StoredUnit};
 pub use describe::{Describer, trigger_queries};

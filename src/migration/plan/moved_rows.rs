@@ -12,8 +12,8 @@ use crate::ledger::Ledger;
 use crate::merge::merge;
 use crate::object::{Id, Kind};
 use crate::partitions::mirrors;
-use crate::replaced_columns::is_suspended;
 use crate::scope::{Extent, ObjectScope, SchemaInputs};
+use crate::suspended::is_suspended;
 use std::collections::BTreeSet;
 use untorn_pg_client::{Failure, Sql};
 

@@ -5,46 +5,24 @@
 //! says `SELECT x`. The replica's table has each row's values under its own source's names, so no
 //! definition is right for the rows of both.
 //!
-//! Until the shards agree, such a view is *suspended*: it raises an error, but keeps its columns,
-//! privileges and dependents. A materialized view, a generated column or a function is absent.
-//! Policies that differ already close their table (rule "fail closed").
+//! Until the shards agree, such a view is [`crate::suspended`]. A materialized view, a generated
+//! column or a function is absent. Policies that differ already close their table (rule "fail
+//! closed").
 
 use crate::catalog::SourceCatalogs;
 use crate::merge::{SourceSchemas, Variants};
-use crate::object::{Facts, Id, Kind, Object, Schema};
+use crate::object::{Id, Kind, Object, Schema};
+use crate::suspended::{is_suspended, suspended};
 use crate::tokens::{pieces, tokens};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What a suspended view's readers are told. The view casts it to `boolean`, because a function of
-/// untorn's would take the view and its dependents along when untorn is removed.
-const SUSPENDED: &str = "untorn has suspended this view, because the sources read different \
-    columns in it; run the same migration on all of them";
+/// What a suspended view's readers are told.
+pub(crate) const SUSPENDED: &str =
+    "the sources read different columns in it; run the same migration on all of them";
 
 /// Whether an object of this kind computes values from columns, and follows their renames.
 pub(crate) fn reads_columns(kind: Kind) -> bool {
     matches!(kind, Kind::View | Kind::MaterializedView | Kind::Generated | Kind::Function)
-}
-
-pub(crate) fn is_suspended(view: &Object) -> bool {
-    view.definition.contains(SUSPENDED)
-}
-
-/// Returns a view with the same columns that raises an error. It loses its options, because CHECK
-/// OPTION does not allow a subquery.
-pub(crate) fn suspended(id: &Id, view: &Object) -> Object {
-    if is_suspended(view) {
-        return view.clone();
-    }
-    let query: String =
-        tokens(&view.definition).skip_while(|token| *token != "AS").skip(1).collect();
-    let definition = format!(
-        "CREATE OR REPLACE VIEW {} AS SELECT * FROM ({}) AS suspended \
-         WHERE '{SUSPENDED}'::text::boolean",
-        id.name,
-        query.trim_end_matches(';')
-    );
-    let facts = Facts::View { is_security_invoker: false, has_barrier_option: false };
-    Object { definition, facts, ..view.clone() }
 }
 
 /// One server's definition of an object.
@@ -128,7 +106,7 @@ pub(crate) fn choose(
     let first = preferred.first()?.object;
     if preferred.iter().any(|version| all.iter().any(|other| version.misreads(*other))) {
         let known = replica.get(id).filter(|known| is_suspended(known));
-        return (id.kind == Kind::View).then(|| suspended(id, known.unwrap_or(first)));
+        return suspended(id, known.unwrap_or(first), SUSPENDED);
     }
     // A server that has dropped a column has also taken it out of its definition.
     let answerable = preferred

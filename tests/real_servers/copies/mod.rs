@@ -197,8 +197,9 @@ impl Site {
 
         self.daemon.until_green();
         self.check_state(counts).await;
-        // No interruption may leave the table unreadable.
-        self.replica.execute("SELECT FROM accounts LIMIT 1").await;
+        // No interruption may leave a column hidden.
+        let hidden = "SELECT attname FROM pg_attribute WHERE attname ~ '^untorn_unfilled_'";
+        assert_eq!(self.replica.execute(hidden).await, [""; 0]);
         writers.shutdown().await;
         let verified = self.daemon.config_command(&["verify"]);
         let report = String::from_utf8_lossy(&verified.stdout);
@@ -206,8 +207,7 @@ impl Site {
     }
 
     async fn check_state(&self, counts: &mut Counts) {
-        // An ordinary query fails during a backfill, but the older columns must stay right.
-        let state = self.replica.tamper(TOTALS).await.remove(0);
+        let state = self.replica.execute(TOTALS).await.remove(0);
         let (rows, totals) = state.split_once('|').unwrap();
         assert_eq!(rows, totals, "{}", self.daemon.log());
         count(counts, "states");

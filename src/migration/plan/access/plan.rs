@@ -17,6 +17,7 @@ use crate::ledger::Ledger;
 use crate::merge::SourceSchemas;
 use crate::object::{Aspect, Facts, Id, Kind, Object, Schema};
 use crate::roles::{PUBLIC, RoleState, named_roles};
+use crate::suspended::is_suspended;
 use crate::tokens::{split_name, tokens};
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -211,7 +212,7 @@ impl<'a> Planner<'a> {
             Some(format!("it does not belong to {}, as at {server}", wanted.owner))
         } else if id.kind == Kind::Table {
             self.row_security_cause(&id.name, server, source)
-        } else if known.is_like(wanted) {
+        } else if known.is_like(wanted) || is_suspended(known) {
             None
         } else {
             Some(format!("its definition differs from that at {server}"))

@@ -11,5 +11,11 @@ pg_statistic_ext AS NOT MATERIALIZED (
     SELECT tableoid, * FROM pg_catalog.pg_statistic_ext
     WHERE stxnamespace IS DISTINCT FROM to_regnamespace('untorn'))
 
+-- This gives a column that is being backfilled its real name.
+pg_attribute AS NOT MATERIALIZED (
+    SELECT *, CASE WHEN starts_with(stored_name, 'untorn_unfilled_')
+        THEN substr(stored_name, length('untorn_unfilled_') + 1)::name ELSE stored_name END AS attname
+    FROM pg_catalog.pg_attribute stored (attrelid, stored_name))
+
 -- What untorn's role owns at the replica is described as having no owner.
 writer AS MATERIALIZED (SELECT oid FROM pg_roles WHERE rolname = current_user AND NOT rolsuper)

@@ -405,7 +405,7 @@ impl Migration<'_> {
 
     async fn reach_goal_of(&mut self, stage: &Stage) -> Result<Vec<Build>, Abort> {
         let mut goal = self.situation().goal(stage);
-        self.inputs.backfills.postpone(&mut goal.schema, &self.replica);
+        self.inputs.backfills.postpone(&mut goal.schema, &self.replica, &self.ledger);
         // Provisional objects must be dropped later, which happens only to objects in the ledger.
         for id in &goal.provisional {
             self.ledger.add(id);
@@ -420,7 +420,7 @@ impl Migration<'_> {
             let Self { sources: schemas, inputs, replica, ledger, merged, .. } = self;
             Forms { schemas, inputs, replica, ledger }.weaken(&mut merged.wanted);
             goal = self.situation().goal(stage);
-            self.inputs.backfills.postpone(&mut goal.schema, &self.replica);
+            self.inputs.backfills.postpone(&mut goal.schema, &self.replica, &self.ledger);
             builds = self.reach(&goal).await?;
         }
 
@@ -534,7 +534,7 @@ impl Migration<'_> {
                 goal.schema.put(id, object);
             }
         }
-        self.inputs.backfills.postpone(&mut goal.schema, &self.replica);
+        self.inputs.backfills.postpone(&mut goal.schema, &self.replica, &self.ledger);
         self.reach(&goal).await?;
         Ok(())
     }
@@ -636,6 +636,9 @@ impl Migration<'_> {
     /// Runs the steps of one phase, and returns whether the replica has changed.
     async fn run_steps(&mut self, mut steps: Vec<Step>, goal: &Goal) -> Result<bool, Abort> {
         steps.retain(|Step { id, .. }| self.is_due(id, goal));
+        for step in &mut steps {
+            self.inputs.backfills.reveal_for(step, &self.replica);
+        }
         let mut done = Vec::new();
         let steps_at_once = if self.inputs.is_first_build { FIRST_BUILD_STEPS } else { 1 };
 

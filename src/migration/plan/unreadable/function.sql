@@ -27,6 +27,7 @@ BEGIN
     IF cause = 'backfill' THEN
         RAISE SQLSTATE ':code' USING
             MESSAGE = format('table %s cannot be read while a new column lacks its values', relation),
+            DETAIL = 'The column cannot be hidden, usually because a view or policy of the replica''s own reads it.',
             HINT = 'untorn status shows the backfill. untorn recopy --table ends it sooner, with a copy.';
     END IF;
     IF cause = 'uncopied' THEN

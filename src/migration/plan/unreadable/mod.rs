@@ -39,7 +39,7 @@ pub enum Cause {
     Unsent,
     /// `untorn init` has created it, and the first copy is not visible yet.
     Uncopied,
-    /// Its older rows lack their values in a new column.
+    /// Its older rows lack their values in a new column, which cannot be hidden.
     Backfill,
 }
 

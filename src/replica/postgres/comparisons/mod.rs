@@ -23,6 +23,7 @@ use crate::state::sources::KnownSources;
 use crate::state::table_parts::visible_tables;
 use crate::state::tables::ReplicaTables;
 use crate::state::watches::Watches;
+use crate::tables::cache::Change;
 use crate::tables::info::TableInfo;
 use crate::tables::names::quoted;
 use crate::tables::policy::{CURRENT_VERSION, LookupPolicy, MissingPolicy};
@@ -309,10 +310,17 @@ impl Comparisons for Comparer {
         let saved = async {
             turn.begin().await?;
             turn.session.first().save_backfill(backfill, is_finished).await?;
+            if is_finished {
+                // Early transactions hold locks that the rename needs.
+                self.large_transactions.clear();
+                turn.session.hide_unfilled().await?;
+            }
             turn.commit().await
         };
-        let saved = saved.await;
+        let saved = Box::pin(saved).await;
         if is_finished && let Some(follower) = &self.follower {
+            // Another session may have looked up the private names before the commit.
+            turn.session.note_change(&Change::Anything);
             follower.retry_differences();
         }
         self.end_turn(turn, saved).await

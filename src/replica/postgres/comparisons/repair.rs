@@ -66,7 +66,7 @@ pub(super) async fn write(
     for (server, cells) in rows.iter().filter_map(|row| row.row.as_ref()) {
         by_server.entry(server).or_default().push(&cells[..]);
     }
-    let columns = Vec::from_iter(columns.iter().map(|name| quote(name))).join(", ");
+    let columns = Vec::from_iter(columns.iter().map(|name| info.stored_name(name))).join(", ");
     for (server, rows) in by_server {
         let stream = sources.live.iter().find(|live| sources.names.get(live) == Some(server));
         let Some(&stream) = stream else {

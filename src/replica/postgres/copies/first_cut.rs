@@ -239,6 +239,8 @@ impl CutWriter {
         session: &mut Sessions,
         cut: &FirstCut,
     ) -> Result<(), ReplicaError> {
+        // A rebuild replaces the backfills of the previous log.
+        Box::pin(session.hide_unfilled()).await?;
         self.incomplete.refuse_conflicts(session, &self.sources.current()).await?;
         // A role may have got its login during the cut.
         self.follow_rules(session).await?;

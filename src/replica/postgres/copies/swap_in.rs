@@ -121,6 +121,8 @@ impl CopyInstaller {
         for server in 0..session.count() {
             self.forget_departed_keys(session.at(server), &parts).await?;
         }
+        let leaving = Vec::from_iter(parts.iter().filter(|part| !part.is_visible).copied());
+        Box::pin(session.forget_backfills(&leaving)).await?;
         if let Some(follower) = &self.follower {
             Box::pin(follower.mark_excluded(session, &parts)).await?;
         }
@@ -140,8 +142,8 @@ impl CopyInstaller {
         let copied = Vec::from_iter(parts.iter().map(|part| (part.table, part.stream)));
         for replica in session.iter_mut() {
             replica.forget_missing_rows(&copied).await?;
-            replica.forget_backfills(parts.iter()).await?;
         }
+        Box::pin(session.forget_backfills(&parts)).await?;
         session.expect_copies(parts.iter().map(|part| part.table).collect());
 
         let mut hidden = TableParts::clone(&self.incomplete.hidden());
@@ -376,7 +378,6 @@ impl CopyInstaller {
         parts: &[PartSwitch],
     ) -> Result<(), ReplicaError> {
         let leaving = parts.iter().filter(|part| !part.is_visible);
-        session.forget_backfills(leaving.clone()).await?;
         let leaving: TableParts = leaving.map(|part| (part.table, part.stream)).collect();
         session.forget_missing_rows(&Vec::from_iter(leaving.iter().copied())).await?;
         let hidden = self.incomplete.hidden();

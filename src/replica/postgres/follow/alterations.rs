@@ -140,6 +140,7 @@ impl Alterations {
             .filter(|schema| visible.contains(&schema.table) && !replaced.contains(&schema.table));
         let kept = BTreeMap::from_iter(kept.map(|schema| (schema.table, schema.name.clone())));
 
+        Box::pin(session.reveal_renamed(alterations)).await?;
         let mut failures = Failures::new();
         for server in 0..session.count() {
             failures = self.alter_server(session, server, alterations, &kept, is_retry).await?;
@@ -163,7 +164,7 @@ impl Alterations {
             }
             return Err(TabletError::Refused(problem.at(session.label())).into());
         }
-        Ok(())
+        Ok(Box::pin(session.hide_added()).await?)
     }
 
     /// Alters one server. `kept` has the tables whose rows stay, with their final names.

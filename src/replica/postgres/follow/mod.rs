@@ -430,6 +430,7 @@ impl Follower {
 
         // The servers must keep the same schema, so a change that only some accept fails on all.
         sessions.first_error(outcomes.check_agreement())?;
+        Box::pin(sessions.hide_added()).await?;
 
         self.guard.lock().record(&outcomes.0);
         // A reading may be ahead of the streams, whose older notes must not undo these changes.

@@ -35,8 +35,6 @@ impl Follower {
         replica: &Catalog,
     ) -> Result<(), Failure> {
         let marks = Marks::load(sql).await?;
-        marks.set(sql, Cause::Backfill, &inputs.backfills.0.keys().cloned().collect()).await?;
-
         let marked = marks.tables(Cause::Unsent);
         let coverage = Coverage {
             sources: &inputs.catalogs,

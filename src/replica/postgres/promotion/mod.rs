@@ -58,7 +58,7 @@ use untorn_core::record::LogPosition;
 use untorn_pg_client::own_schema::{self, Version};
 use untorn_pg_client::{Failure, Sql, Target};
 use untorn_schema::roles::{lock_out, undo_lock_out};
-use untorn_schema::unreadable;
+use untorn_schema::{Backfills, unreadable};
 use untorn_store::staging::Staging;
 
 /// Returns a row if changes are missing from a table that the replica does not have.
@@ -213,6 +213,7 @@ async fn hand_over(sql: &mut Sql, request: PromoteRequest) -> Result<Vec<String>
         warnings = open_for_writes(sql).await?;
     }
     warnings.extend(undo_lock_out(sql).await?);
+    Box::pin(Backfills::default().hide(sql)).await?;
     unreadable::drop_marks(sql).await?;
     // The application is waiting during a switchover, so this is left to the later request that
     // updates the missing transactions.

@@ -2,10 +2,13 @@
 
 use crate::tables::names::relation_expr;
 use untorn_pg_client::planning::Planning;
-use untorn_pg_client::{Failure, Sql};
+use untorn_pg_client::{Failure, Sql, quote};
+use untorn_schema::{UNFILLED_PREFIX, real_name};
 
-const FIND: &str = "SELECT oid, relkind = 'p' AS is_partitioned FROM pg_catalog.pg_class
-    WHERE oid = pg_catalog.to_regclass($1)";
+const FIND: &str = "SELECT oid, relkind = 'p' AS is_partitioned,
+        ARRAY(SELECT attname::text FROM pg_catalog.pg_attribute
+              WHERE attrelid = c.oid AND pg_catalog.starts_with(attname, $2)) AS hidden
+    FROM pg_catalog.pg_class c WHERE oid = pg_catalog.to_regclass($1)";
 
 /// A table on one server.
 pub(super) struct ReadRelation {
@@ -16,11 +19,17 @@ pub(super) struct ReadRelation {
 impl ReadRelation {
     /// Looks up a quoted table. If it is missing, its query reports that.
     pub(super) async fn find(sql: &Sql, table: &str) -> Result<Self, Failure> {
-        let rows = sql.query_cached(FIND, &[&table]).await?;
+        let rows = sql.query_cached(FIND, &[&table, &UNFILLED_PREFIX]).await?;
         let oids = Vec::from_iter(rows.iter().map(|row| row.get("oid")));
         let is_partitioned = rows.iter().any(|row| row.get("is_partitioned"));
         let planning = Planning::load(sql, &oids).await?;
-        Ok(Self { expression: relation_expr(table, is_partitioned), planning })
+        let mut expression = relation_expr(table, is_partitioned);
+        // A backfill compares the columns that it has hidden.
+        for name in rows.iter().flat_map(|row| row.get::<_, Vec<&str>>("hidden")) {
+            let column = format!("{} AS {}", quote(name), quote(real_name(name)));
+            expression = format!("(SELECT *, {column} FROM {expression} AS t)");
+        }
+        Ok(Self { expression, planning })
     }
 
     /// Prepares the session for one query, and returns the item for its `FROM`. That needs an alias.

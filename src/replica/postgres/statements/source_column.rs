@@ -26,7 +26,7 @@ use untorn_api::tablet::{Sources, TabletError};
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::SourceTabletId;
 use untorn_pg_client::settings::briefly;
-use untorn_pg_client::{Failure, literal, quote};
+use untorn_pg_client::{Failure, literal};
 use untorn_schema::additions::add_source_column;
 
 pub(crate) use untorn_schema::additions::{CURRENT_SOURCE as CURRENT, SOURCE_COLUMN as COLUMN};
@@ -280,7 +280,7 @@ impl ReplicaSession {
         let stored = self.stored_columns(info).await?;
         let pairs: Vec<String> = stored
             .iter()
-            .map(|(name, _)| format!("{}, t.{}::text", literal(name), quote(name)))
+            .map(|(name, _)| format!("{}, t.{}::text", literal(name), info.stored_name(name)))
             .collect();
         let key = key_of(info, "t");
         let name = literal(&info.schema.name);
@@ -351,7 +351,7 @@ impl ReplicaSession {
         let mut stored = self.stored_columns(info).await?;
         stored.retain(|(name, _)| info.source_columns().any(|own| own == name));
         let is_equal = |(name, value): &(String, String)| {
-            let name = quote(name);
+            let name = info.stored_name(name);
             format!(r#" AND t.{name}::text COLLATE "C" IS NOT DISTINCT FROM ({value})::text"#)
         };
 
@@ -440,7 +440,7 @@ impl ReplicaSession {
         let has_key = row_with_key(info);
         let stored = self.stored_columns(info).await?;
         let (names, values): (Vec<_>, Vec<_>) =
-            stored.iter().map(|(name, value)| (quote(name), value.as_str())).unzip();
+            stored.iter().map(|(name, value)| (info.stored_name(name), value.as_str())).unzip();
         let table = &info.quoted;
         let names = names.join(", ");
         let values = values.join(", ");

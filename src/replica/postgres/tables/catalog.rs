@@ -5,10 +5,13 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use untorn_core::record::table_name;
 use untorn_pg_client::{Failure, Sql};
+use untorn_schema::real_name;
 use untorn_schema::repairs::Generation;
 
 /// A column of the server's table.
 pub(crate) struct CatalogColumn {
+    /// Its unquoted name, which is a private one during a backfill.
+    pub(crate) stored_name: String,
     /// The quoted, schema-qualified type, without a precision or length.
     pub(crate) type_name: String,
     /// The type with its precision or length.
@@ -40,6 +43,7 @@ impl CatalogColumn {
             _ => Some(Generation::Virtual),
         };
         Self {
+            stored_name: row.get("name"),
             type_name: row.get("type_name"),
             exact_type: row.get("exact_type"),
             base_type: row.get("base_type"),
@@ -100,6 +104,7 @@ impl CatalogTable {
 
 /// The properties of a server's table that affect how it is written.
 pub(crate) struct CatalogTable {
+    /// The columns, by their real names.
     pub(crate) columns: HashMap<String, CatalogColumn>,
     key_indexes: Vec<KeyIndex>,
     /// The columns of every unique index and exclusion constraint.
@@ -164,7 +169,7 @@ pub(crate) async fn read_table(
 
     let mut columns = HashMap::new();
     for row in sql.query_cached(COLUMNS, &[&quoted]).await? {
-        columns.insert(row.get("name"), CatalogColumn::from_row(&row));
+        columns.insert(real_name(row.get("name")).to_owned(), CatalogColumn::from_row(&row));
     }
 
     let mut key_indexes = Vec::new();

@@ -9,6 +9,7 @@ use super::info::{ColumnInfo, StreamKey, TableInfo};
 use super::names::{is_built_in, relation_expr, type_in_sql};
 use super::renamed::current_name;
 use super::{create, partitions};
+use crate::comparisons::backfills::hide_added;
 use crate::promotion::jobs;
 use crate::servers::sharding::Sharding;
 use crate::tables::policy::LookupPolicy;
@@ -161,6 +162,9 @@ pub async fn find(
     }
 
     if create::alter(sql, schema, &quoted, &table, policy, lineage).await? {
+        if policy.missing.follows {
+            Box::pin(hide_added(sql)).await?;
+        }
         table = read_table(sql, &quoted).await?.unwrap_or(table);
     }
     table_info(schema, quoted, &table, policy)
@@ -196,15 +200,15 @@ fn table_info(
     policy: LookupPolicy,
 ) -> Result<TableInfo, TableLookupError> {
     let written = written_columns(schema, &quoted, table)?;
-    let typed = |(column, stored): (&Column, &&CatalogColumn)| ColumnInfo {
-        name: quote(&column.name),
+    let typed = |stored: &&CatalogColumn| ColumnInfo {
+        name: quote(&stored.stored_name),
         // A cast to a domain would truncate a value to its length, whereas an assignment fails.
         type_name: match (&*stored.base_type, stored.comparison_cast.strip_prefix("::")) {
             ("varchar" | "bpchar" | "bit" | "varbit", Some(base)) => base.to_owned(),
             _ => stored.type_name.clone(),
         },
     };
-    let columns = schema.columns.iter().zip(&written).map(typed).collect();
+    let columns = written.iter().map(typed).collect();
     let exact_types = written.iter().map(|stored| stored.exact_type.clone()).collect();
     if !table.firing_foreign_keys.is_empty() {
         let triggers = table.firing_foreign_keys.iter();
@@ -294,7 +298,7 @@ fn table_info(
         marks_inserts: true,
         expects_old_rows: false,
         dropped: Vec::new(),
-        stored_columns: table.columns.keys().cloned().collect(),
+        stored_columns: table.columns.values().map(|column| column.stored_name.clone()).collect(),
         abandoned: Vec::new(),
         preferred_stream: None,
         sharding: Sharding::default(),

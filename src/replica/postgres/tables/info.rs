@@ -12,12 +12,13 @@ use untorn_api::tablet::Sources;
 use untorn_core::coordinator::Labels;
 use untorn_core::problem::{Kind, Problem};
 use untorn_core::record::{Cell, Key, Row, SourceTabletId, TableId, TableSchema};
-use untorn_schema::repairs;
+use untorn_pg_client::quote;
+use untorn_schema::{UNFILLED_PREFIX, repairs};
 
 /// A column, as statements refer to it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ColumnInfo {
-    /// The quoted name.
+    /// The quoted name, which is a private one during a backfill.
     pub name: String,
     /// The quoted type that the column's text is cast to.
     pub type_name: String,
@@ -151,6 +152,12 @@ impl TableInfo {
     /// Whether such rows are told apart by their streams (rule "colliding keys").
     pub(crate) fn tracks_holders(&self) -> bool {
         self.may_hide_overlap() && self.keeps_versions()
+    }
+
+    /// Returns the quoted name under which the server has a column.
+    pub(crate) fn stored_name(&self, column: &str) -> String {
+        let private = format!("{UNFILLED_PREFIX}{column}");
+        quote(if self.stored_columns.contains(&private) { &private } else { column })
     }
 
     /// Returns the value of a column in the rows that lack it.

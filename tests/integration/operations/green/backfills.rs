@@ -47,9 +47,13 @@ async fn until_beat(site: &Site, id: u32) {
     until_true(site.replica(), &format!("SELECT count(*) = 1 FROM beats WHERE id = {id}")).await;
 }
 
-async fn assert_backfilling(site: &Site, query: &str) {
+async fn assert_fails(site: &Site, query: &str, cause: &str) {
     let error = error_of(site.replica(), query).await;
-    assert!(error.contains("a new column lacks its values"), "{query}: {error}");
+    assert!(error.contains(cause), "{query}: {error}");
+}
+
+async fn assert_absent(site: &Site, query: &str) {
+    assert_fails(site, query, "does not exist").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -75,10 +79,11 @@ async fn a_rolled_column_holds_no_readers_and_needs_no_copy() {
     site.assert_wait_fails();
     let refusal = site.daemon.admin_command(&["promote", "--yes"]);
     assert!(!refusal.status.success(), "{refusal:?}");
-    assert!(format!("{refusal:?}").contains("lacks values"), "{refusal:?}");
+    assert!(format!("{refusal:?}").contains("loses values"), "{refusal:?}");
     let is_required = "SELECT attnotnull FROM pg_attribute
-        WHERE attrelid = 'orders'::regclass AND attname IN ('created', 'made')";
+        WHERE attrelid = 'orders'::regclass AND attname ~ '(created|made)$'";
     assert_eq!(site.replica().execute(is_required).await, ["f"]);
+    assert_absent(&site, "SELECT count(created) FROM orders").await;
 
     // The stream's values win, also where they equal the first server's.
     let first = site.sources[0].execute("SELECT min(code) FROM orders").await.remove(0);
@@ -89,6 +94,9 @@ async fn a_rolled_column_holds_no_readers_and_needs_no_copy() {
     site.sources[1].execute(&write).await;
     site.at_sources("ALTER TABLE orders RENAME created TO made").await;
     until_beat(&site, 2).await;
+    assert_absent(&site, "SELECT count(made) FROM orders").await;
+    let moved = "SELECT count(*) FROM orders WHERE id < 0";
+    assert_eq!(site.replica().execute(moved).await, site.sources[1].execute(moved).await);
     assert_eq!(site.daemon.copied_rows(), 2 * ROWS, "{}", site.daemon.log());
 
     site.daemon.kill();
@@ -110,8 +118,9 @@ async fn a_volatile_default_is_backfilled_and_its_constraints_wait() {
     ))
     .await;
     until_true(site.replica(), "SELECT count(*) = 2 FROM untorn.backfills").await;
-    until_beat(&site, 1).await;
-    assert_backfilling(&site, "SELECT count(token) FROM orders").await;
+    site.at_source("INSERT INTO orders (total, id, tenant) VALUES (5, 0, 'new')").await;
+    until_true(site.replica(), "SELECT sum(total) = 5 FROM orders").await;
+    assert_absent(&site, "SELECT count(token) FROM orders").await;
 
     // A transaction that rolls back makes its rows busy, and gives them no values.
     let writer = site.sources[1].connect().await;
@@ -134,6 +143,7 @@ async fn what_hides_or_stores_rows_by_the_column_waits_for_its_values() {
         as_large(&format!(
             "CREATE ROLE clerk; ALTER TABLE orders ADD hidden bool DEFAULT {is_hidden};
              CREATE VIEW shown WITH (security_barrier) AS SELECT id FROM orders WHERE NOT hidden;
+             CREATE VIEW plain AS SELECT id FROM orders;
              CREATE FUNCTION is_shown(orders) RETURNS bool LANGUAGE sql AS 'SELECT NOT $1.hidden';
              CREATE POLICY shown ON orders TO clerk USING (is_shown(orders));
              ALTER TABLE orders ENABLE ROW LEVEL SECURITY;
@@ -148,11 +158,28 @@ async fn what_hides_or_stores_rows_by_the_column_waits_for_its_values() {
     until_true(site.replica(), IS_RECORDED).await;
     until_beat(&site, 1).await;
 
-    for query in ["SET ROLE clerk; TABLE orders", "SET ROLE clerk; TABLE shown"] {
-        assert_backfilling(&site, query).await;
-    }
+    let count = "SELECT count(*) = 24000 FROM orders";
+    until_true(site.replica(), "SELECT pg_get_viewdef('shown') ~ 'suspended'").await;
+    until_true(site.replica(), "SELECT to_regclass('counted') IS NULL").await;
+    until_true(site.replica(), count).await;
+    assert_fails(&site, "SET ROLE clerk; TABLE shown", "a new column lacks its values").await;
+    assert_fails(&site, "SET ROLE clerk; TABLE orders", "hidden").await;
+
+    // New and changed definitions wait too.
+    site.at_sources(
+        "CREATE VIEW later AS SELECT hidden FROM orders;
+         CREATE OR REPLACE VIEW plain AS SELECT id FROM orders WHERE NOT hidden;
+         CREATE POLICY also ON orders USING (hidden AND id < 0)",
+    )
+    .await;
+    until_true(site.replica(), "SELECT count(*) = 2 FROM pg_policy").await;
+    assert_absent(&site, "TABLE later").await;
+    assert_fails(&site, "TABLE plain", "a new column lacks its values").await;
+    assert_eq!(site.replica().execute(count).await, ["t"]);
+
     execute(&blocker, "ROLLBACK").await;
     site.green("the backfill").await;
+    until_true(site.replica(), "SELECT to_regclass('later') IS NOT NULL").await;
     let shown = site
         .replica()
         .execute("SET ROLE clerk; SELECT count(*) FROM shown, orders WHERE orders.id = 1")
@@ -161,6 +188,52 @@ async fn what_hides_or_stores_rows_by_the_column_waits_for_its_values() {
     until_true(site.replica(), "SELECT relispopulated FROM pg_class WHERE relname = 'counted'")
         .await;
     until_true(site.replica(), &format!("SELECT count = {ROWS} FROM counted")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_own_view_of_the_column_makes_its_table_unreadable() {
+    let site = site_with_orders(2, "PRIMARY KEY (tenant, id)").await;
+    let add = as_large("ALTER TABLE orders ADD port int DEFAULT inet_server_port()");
+    site.at_source(&add).await;
+    site.daemon.until_green();
+    site.at_replica("CREATE VIEW own AS SELECT count(DISTINCT port) FROM orders").await;
+    let blocker = block_backfills(&site, 0).await;
+    site.sources[1].execute(&add).await;
+    until_true(site.replica(), IS_RECORDED).await;
+    assert_fails(&site, "TABLE own", "a new column lacks its values").await;
+    execute(&blocker, "ROLLBACK").await;
+    site.green("the backfill").await;
+    assert_eq!(site.replica().execute("TABLE own").await, ["2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hidden_column_gets_new_partitions_and_its_name_with_a_promotion() {
+    let mut site = site_with_orders(1, "PRIMARY KEY (id)").await;
+    site.at_source(
+        "CREATE TABLE parent (LIKE orders INCLUDING INDEXES) PARTITION BY RANGE (id);
+         ALTER TABLE parent ATTACH PARTITION orders FOR VALUES FROM (1) TO (MAXVALUE)",
+    )
+    .await;
+    site.green("the attachment").await;
+    let blocker = block_backfills(&site, 0).await;
+    site.at_source(&as_large("ALTER TABLE parent ADD token uuid DEFAULT gen_random_uuid()")).await;
+    until_true(site.replica(), IS_RECORDED).await;
+    site.at_source(
+        "CREATE TABLE refunds PARTITION OF parent FOR VALUES FROM (MINVALUE) TO (1);
+         INSERT INTO parent (total, id) VALUES (7, 0)",
+    )
+    .await;
+    until_true(site.replica(), "SELECT sum(total) = 7 FROM parent").await;
+    assert_absent(&site, "SELECT token FROM parent").await;
+
+    site.sources[0].kill();
+    let promoted =
+        site.daemon.admin_command(&["promote", "--yes", "--accept-loss", "--accept-gaps"]);
+    assert!(promoted.status.success(), "{promoted:?}");
+    assert!(format!("{promoted:?}").contains("orders loses values"), "{promoted:?}");
+    drop(blocker);
+    let insert = "INSERT INTO parent (id) VALUES (-1); SELECT count(token) FROM parent";
+    assert_eq!(site.replica().execute(insert).await, ["2"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -191,7 +191,13 @@ impl BackgroundComparisons {
         match outcome {
             Ok(Outcome::Continues) => {}
             Ok(Outcome::Finished { rows, found }) => {
-                replica.save_backfill(&backfill, true).await?;
+                // Giving the columns their names waits for the table's readers.
+                if let Err(error) = replica.save_backfill(&backfill, true).await {
+                    let retry_at = Instant::now() + REPAIR_RETRY_INTERVAL;
+                    self.backfill_at.insert((backfill.table, backfill.stream), retry_at);
+                    backfill.note = Some(format!("its end waits: {error}"));
+                    return Ok(replica.save_backfill(&backfill, false).await?);
+                }
                 info!(table, columns = ?backfill.columns, rows, written = found, "finished a backfill");
                 servers.inspector.request_check();
                 return Ok(());

@@ -19,7 +19,8 @@ use crate::tables::info::{ColumnInfo, TableInfo};
 use indexmap::IndexMap;
 use std::sync::Arc;
 use untorn_core::record::{Column, Key, SourceTabletId};
-use untorn_pg_client::{literal, quote};
+use untorn_pg_client::literal;
+use untorn_schema::real_name;
 
 /// The changes to the table's rows.
 pub(super) struct Visible {
@@ -205,7 +206,10 @@ impl ReplicaSession {
         let mut add = |name: &str, type_name: &str, exact_type: &str| {
             if all.schema.columns.iter().all(|column| column.name != name) {
                 let type_name = type_name.to_owned();
-                all.columns.push(ColumnInfo { name: quote(name), type_name: type_name.clone() });
+                all.columns.push(ColumnInfo {
+                    name: info.stored_name(name),
+                    type_name: type_name.clone(),
+                });
                 all.schema.columns.push(Column { name: name.to_owned(), type_name, key: false });
                 all.exact_types.push(exact_type.to_owned());
             }
@@ -221,7 +225,7 @@ impl ReplicaSession {
         let stored =
             self.query(query, &[&info.quoted, &Vec::from_iter(info.source_columns())]).await;
         for row in stored.map_err(StatementError::at(query))? {
-            add(row.get("name"), row.get("type_name"), row.get("exact_type"));
+            add(real_name(row.get("name")), row.get("type_name"), row.get("exact_type"));
         }
         Ok(Arc::new(all))
     }
