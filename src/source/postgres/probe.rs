@@ -17,6 +17,23 @@ use untorn_core::flow::Retention;
 use untorn_core::pg_text::lsn::parse_lsn;
 use untorn_core::problem::Problem;
 use untorn_core::record::{HybridTime, Key, OpId, SourceTransactionId};
+use untorn_pg_client::{Failure, Sql};
+
+/// Returns the flush position, a space, and `synchronous_standby_names`.
+///
+/// A Citus node first flushes its WAL. It commits its own part of a transaction before the prepared
+/// parts at other nodes, but with `synchronous_commit = off` that part may be flushed after them.
+async fn flush_position(sql: &mut Sql) -> Result<Option<String>, Failure> {
+    // The publication's polls read this setting too, but they pause during a backlog.
+    let query = "SELECT pg_catalog.pg_current_wal_flush_lsn() || ' '
+        || pg_catalog.current_setting('synchronous_standby_names')";
+    let needs_no_flush = "pg_catalog.to_regclass('pg_catalog.pg_dist_transaction') IS NULL
+        OR pg_catalog.pg_current_wal_insert_lsn() <= pg_catalog.pg_current_wal_flush_lsn()";
+    match sql.text(&format!("{query} WHERE {needs_no_flush}")).await? {
+        None => sql.text(&format!("{EMIT_MESSAGE}; {query}")).await,
+        text => Ok(text),
+    }
+}
 
 #[async_trait]
 impl Probe for PostgresSource {
@@ -70,10 +87,7 @@ impl Probe for PostgresSource {
     }
 
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
-        // The publication's polls read this setting too, but they pause during a backlog.
-        let query = "SELECT pg_catalog.pg_current_wal_flush_lsn() || ' '
-            || pg_catalog.current_setting('synchronous_standby_names')";
-        let text = self.query_followed(async |sql| sql.text(query).await).await?;
+        let text = self.query_followed(async |sql| flush_position(sql).await).await?;
         let (position, standbys) =
             text.as_deref().and_then(|text| text.split_once(' ')).unwrap_or_default();
         let position = parse_lsn(position).unwrap_or_default();

@@ -95,13 +95,6 @@ pub(super) async fn check(
         return Ok(None);
     }
 
-    if sql.text("SHOW synchronous_commit").await?.as_deref() == Some("off") {
-        let cause = "synchronous_commit is off: a transaction that begins at this Citus node may \
-                     become visible without its changes on this node";
-        findings
-            .error(cause, "ALTER SYSTEM SET synchronous_commit = on;\nSELECT pg_reload_conf();");
-    }
-
     // `compare` uses the addresses to tell the operator which node is missing.
     let nodes = "SELECT groupid::oid, nodename || ':' || nodeport AS address
         FROM pg_catalog.pg_dist_node WHERE noderole = 'primary'";

@@ -34,6 +34,10 @@ fn source(cluster: &Cluster, nodes: &[usize], more: &str) -> String {
 /// Runs transfers from one node until `stop` is set, and returns their count.
 async fn transfer(cluster: Arc<Cluster>, at: usize, stop: Arc<AtomicBool>) -> usize {
     let sessions = cluster.sessions().await;
+    if at == 1 {
+        // This node's own part is then flushed after the other nodes' parts.
+        execute(&sessions[at], "SET synchronous_commit = off").await;
+    }
     let mut rng = SmallRng::seed_from_u64(at as u64);
     let mut count = 0;
     while !stop.load(Ordering::Relaxed) {
