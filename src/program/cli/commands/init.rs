@@ -103,6 +103,10 @@ pub struct InitArgs {
     /// Set up sources that have large objects, although those are lost with their server
     #[arg(long)]
     accept_large_objects: bool,
+    /// Set up a Citus source with tables that Citus does not manage, although their changes can
+    /// appear apart from the rest of a transaction
+    #[arg(long)]
+    accept_unmanaged_tables: bool,
     /// Use a replica database whose locale differs from the sources', although it sorts text
     /// differently
     #[arg(long, requires = "to")]
@@ -180,6 +184,7 @@ impl InitArgs {
             way_back: self.way_back,
             take_over: self.take_over,
             accept_large_objects: self.accept_large_objects,
+            accept_unmanaged_tables: self.accept_unmanaged_tables,
             accept_other_locale: self.accept_other_locale,
             local_log: self.local_log,
             no_event_triggers: self.no_event_triggers,

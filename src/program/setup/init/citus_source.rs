@@ -1,10 +1,12 @@
 //! Sets a Citus cluster up as a source. The user names its coordinator, which passes the role and
 //! the publication on to the workers. Each node gets its own stream.
 
+use super::context::Context;
 use super::report::listed;
 use crate::administrator::Administrator;
 use crate::error::SetupError;
-use untorn_pg_client::{CitusNode, Failure, Sql};
+use untorn_pg_client::{CitusNode, Failure, Sql, literal};
+use untorn_source::postgres::MIGRATION_HISTORIES;
 
 const WORKERS: &str = "SELECT groupid, nodename, nodeport FROM pg_dist_node
     WHERE groupid <> 0 AND noderole = 'primary' ORDER BY groupid";
@@ -41,6 +43,38 @@ pub(crate) async fn add_workers(sources: &mut Vec<Administrator>) -> Result<(), 
     // A worker gets its role from its coordinator, which therefore comes first.
     sources.sort_by_key(Administrator::is_citus_worker);
     Ok(())
+}
+
+/// Returns an obstacle if a coordinator has replicated tables that Citus does not manage. Citus
+/// commits a write to such a table and to one worker as two ordinary transactions, which nothing
+/// connects. Migration histories are exempt, because DDL always uses two-phase commit.
+pub(super) async fn unmanaged_tables(
+    server: &mut Administrator,
+    context: &Context<'_>,
+) -> Result<Option<String>, SetupError> {
+    if server.citus_node != Some(CitusNode::Coordinator) {
+        return Ok(None);
+    }
+    let rows = server.sql.query(include_str!("citus_unmanaged.sql"), &[]).await;
+    let rules = context.table_patterns.rules();
+    let mut tables: Vec<String> = Vec::new();
+    for row in rows.map_err(|failure| server.error(&failure.message))? {
+        let name: &str = row.get("name");
+        if !MIGRATION_HISTORIES.contains(&name) && rules.name_of(row.get("schema"), name).is_some() {
+            tables.push(row.get("quoted"));
+        }
+    }
+    if tables.is_empty() {
+        return Ok(None);
+    }
+    let names: Vec<_> = tables.iter().map(|table| literal(table)).collect();
+    Ok(Some(format!(
+        "Citus does not manage the tables {}, and can commit their changes apart from the rest of \
+         a transaction; exclude them, add --accept-unmanaged-tables, or run: SELECT \
+         citus_add_local_table_to_metadata(name, true) FROM unnest(ARRAY[{}]) name;",
+        listed(&tables),
+        names.join(", ")
+    )))
 }
 
 /// The columnar tables of a database. Citus rejects inserts into those that are published.

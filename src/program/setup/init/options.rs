@@ -70,6 +70,8 @@ pub struct InitOptions {
     pub take_over: bool,
     /// Whether a new source may have large objects.
     pub accept_large_objects: bool,
+    /// Whether a new Citus source may have tables that Citus does not manage.
+    pub accept_unmanaged_tables: bool,
     /// Whether a new replica's database may have another locale than all sources.
     pub accept_other_locale: bool,
     pub data_dir: Option<String>,

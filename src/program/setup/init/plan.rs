@@ -5,6 +5,7 @@
 
 use super::advice::suggestions;
 use super::capacity;
+use super::citus_source::unmanaged_tables;
 use super::configuration::{Additions, Entry, SharedTables};
 use super::context::Context;
 use super::databases::LogDatabase;
@@ -153,6 +154,9 @@ impl Plan {
                      are lost with their server; store them as bytea, or add --accept-large-objects"
                         .to_owned(),
                 );
+            }
+            if is_new && !context.options.accept_unmanaged_tables {
+                report.obstacles.extend(unmanaged_tables(server, context).await?);
             }
             plan.sources.push((server.target.label(), report));
         }

@@ -1,4 +1,4 @@
-//! `untorn init --distribute-by` with a real Citus cluster as the replica.
+//! `untorn init` with a real Citus cluster, mostly as the replica.
 
 use super::cluster::Cluster;
 use crate::tablets::cdc_source::output_text;
@@ -124,6 +124,26 @@ async fn tables_are_distributed_and_follow_their_migrations() {
             .await,
         ["t|8001"]
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "another variant: tests/prove long, with UNTORN_CITUS"]
+async fn init_refuses_a_source_with_unmanaged_tables() {
+    let (cluster, replica) = tokio::join!(Cluster::start(), Postgres::start());
+    assert!(cluster.is_real, "set UNTORN_CITUS: the imitation has no unmanaged tables");
+    cluster.create("accounts", false).await;
+    for table in ["notes", "schema_migrations"] {
+        cluster.ddl(&format!("CREATE TABLE {table} (id int PRIMARY KEY)")).await;
+    }
+    let daemon = Daemon::new("");
+    let init = || init_of(&daemon, &cluster.nodes[..1], &replica);
+
+    let refusal = tokio::task::block_in_place(|| init().run(daemon.directory())).err().unwrap();
+    let refusal = refusal.to_string();
+    assert!(refusal.contains("does not manage the tables notes, and"), "{refusal}");
+    let remedy = refusal.split_once("or run: ").unwrap().1.split_once(';').unwrap().0;
+    cluster.ddl(remedy).await;
+    assert_eq!(run_init(&daemon, init()).errors, None);
 }
 
 /// Starts a cluster whose nodes require passwords, and a source with one table.
