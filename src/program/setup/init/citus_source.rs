@@ -60,7 +60,8 @@ pub(super) async fn unmanaged_tables(
     let mut tables: Vec<String> = Vec::new();
     for row in rows.map_err(|failure| server.error(&failure.message))? {
         let name: &str = row.get("name");
-        if !MIGRATION_HISTORIES.contains(&name) && rules.name_of(row.get("schema"), name).is_some() {
+        if !MIGRATION_HISTORIES.contains(&name) && rules.name_of(row.get("schema"), name).is_some()
+        {
             tables.push(row.get("quoted"));
         }
     }
