@@ -272,7 +272,8 @@ impl TabletSnapshot for ServerSnapshots {
 
     async fn require_readable(&mut self) -> Result<(), TabletError> {
         let setting = format!("SET LOCAL {IS_REFRESH} = on");
-        for ServerSnapshot { sql, label, role, copy, .. } in &mut self.per_server {
+        for ServerSnapshot { sql, label, role, copy, relation, .. } in &mut self.per_server {
+            relation.omit_unfilled();
             // A session that has read ahead is busy with its query.
             if copy.is_none() {
                 sql.text(&setting).await.map_err(|failure| tablet_error(&failure, label, role))?;

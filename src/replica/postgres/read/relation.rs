@@ -12,7 +12,9 @@ const FIND: &str = "SELECT oid, relkind = 'p' AS is_partitioned,
 
 /// A table on one server.
 pub(super) struct ReadRelation {
-    expression: String,
+    table: String,
+    /// The private names of the columns that are being backfilled.
+    hidden: Vec<String>,
     planning: Planning,
 }
 
@@ -23,17 +25,22 @@ impl ReadRelation {
         let oids = Vec::from_iter(rows.iter().map(|row| row.get("oid")));
         let is_partitioned = rows.iter().any(|row| row.get("is_partitioned"));
         let planning = Planning::load(sql, &oids).await?;
-        let mut expression = relation_expr(table, is_partitioned);
-        // A backfill compares the columns that it has hidden.
-        for name in rows.iter().flat_map(|row| row.get::<_, Vec<&str>>("hidden")) {
-            let column = format!("{} AS {}", quote(name), quote(real_name(name)));
-            expression = format!("(SELECT *, {column} FROM {expression} AS t)");
-        }
-        Ok(Self { expression, planning })
+        let hidden = rows.iter().flat_map(|row| row.get::<_, Vec<String>>("hidden")).collect();
+        Ok(Self { table: relation_expr(table, is_partitioned), hidden, planning })
+    }
+
+    /// Makes a query of a backfilled column fail, as it does for the table's other readers.
+    pub(super) fn omit_unfilled(&mut self) {
+        self.hidden.clear();
     }
 
     /// Prepares the session for one query, and returns the item for its `FROM`. That needs an alias.
     pub(super) async fn prepare(&self, sql: &Sql) -> Result<String, Failure> {
-        self.planning.prepare(sql, &self.expression).await
+        let mut expression = self.table.clone();
+        for name in &self.hidden {
+            let column = format!("{} AS {}", quote(name), quote(real_name(name)));
+            expression = format!("(SELECT *, {column} FROM {expression} AS t)");
+        }
+        self.planning.prepare(sql, &expression).await
     }
 }
