@@ -53,6 +53,7 @@ pub(crate) fn info() -> TableInfo {
         dropped: Vec::new(),
         stored_columns: Vec::new(),
         abandoned: Vec::new(),
+        partly_dropped: Vec::new(),
         preferred_stream: None,
         sharding: Sharding::default(),
         sources: None,

@@ -83,6 +83,15 @@ impl TableHistory {
         tables
     }
 
+    /// Whether copies replace all rows of a table after its last alteration.
+    pub(crate) fn is_copied_since_altered(&self, table: TableId) -> bool {
+        let end = LogPosition(u64::MAX);
+        let alterations = self.staging.alterations(LogPosition(0), end);
+        let last = alterations.iter().rfind(|(_, alteration)| alteration.table == table);
+        let before = last.map_or(0, |(position, _)| position.0.saturating_sub(1));
+        self.replaced_tables((LogPosition(before), end)).contains(&table)
+    }
+
     /// Returns the alterations within a span that change more than the mappings.
     pub(crate) fn alterations_with_steps(
         &self,

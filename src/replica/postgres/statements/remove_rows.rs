@@ -83,7 +83,11 @@ impl ReplicaSession {
         let info = &rows.info;
         let unadded =
             self.unadded_columns(info).await.map_err(StatementError::at("pg_attribute"))?;
-        let all_columns: Vec<usize> = (0..info.columns.len()).collect();
+        let mut all_columns: Vec<usize> = (0..info.columns.len()).collect();
+        // A source that has dropped a column no longer says which value its row has there.
+        if !info.partly_dropped.is_empty() && info.dropped.len() < all_columns.len() {
+            all_columns.retain(|index| !info.dropped.contains(index));
+        }
         // Where a dropped column's value has been lost with another server's delete, a row of a
         // server that is further ahead must not be taken merely because it has that value.
         let requires_null = !info.dropped.is_empty();
@@ -306,6 +310,16 @@ fn statement(rows: &ColumnarRows, matching: Matching<'_>, row_index: Option<&Row
         conditions += &format!(" AND h.{COLUMN} = {CURRENT}");
     }
 
+    // Equal rows that differ in a partly dropped column may belong to different sources. Deleting
+    // the wrong one would change a value that the other source still has. So none of them matches,
+    // and the table is copied.
+    let mut is_certain = "true".to_owned();
+    for name in &info.partly_dropped {
+        let value = format!("ROW(h.{})::text COLLATE \"C\"", info.stored_name(name));
+        let among_equal = format!("OVER (PARTITION BY ROW({stored_list})::text)");
+        is_certain += &format!(" AND min({value}) {among_equal} = max({value}) {among_equal}");
+    }
+
     // `gone` has the rows that the source deleted, and `found` the table's candidates. If a row was
     // deleted twice and is stored three times, only `nth` 1 and 2 are on both sides and form pairs.
     let table = &info.relation_expr;
@@ -320,13 +334,14 @@ fn statement(rows: &ColumnarRows, matching: Matching<'_>, row_index: Option<&Row
          ), found AS (
              SELECT h.tableoid AS part, h.ctid AS at, ROW({stored_list})::text AS content,
                     row_number() OVER (PARTITION BY ROW({stored_list})::text
-                                       ORDER BY {preference}length(ROW(h.*)::text)) AS nth
+                                       ORDER BY {preference}length(ROW(h.*)::text)) AS nth,
+                    {is_certain} AS is_certain
              FROM {table} AS h
              WHERE {conditions}
          ), pair AS (
              SELECT max(number) AS number, max(part) AS part, max(at) AS at
              FROM (SELECT content, nth, number, NULL::oid AS part, NULL::tid AS at FROM gone
-                   UNION ALL SELECT content, nth, NULL, part, at FROM found) AS side
+                   UNION ALL SELECT content, nth, NULL, part, at FROM found WHERE is_certain) AS side
              GROUP BY content, nth HAVING count(*) = 2
          )
          DELETE FROM {table} AS t USING pair

@@ -300,6 +300,7 @@ fn table_info(
         dropped: Vec::new(),
         stored_columns: table.columns.values().map(|column| column.stored_name.clone()).collect(),
         abandoned: Vec::new(),
+        partly_dropped: Vec::new(),
         preferred_stream: None,
         sharding: Sharding::default(),
         sources: None,

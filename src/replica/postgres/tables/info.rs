@@ -121,6 +121,8 @@ pub struct TableInfo {
     pub stored_columns: Vec<String>,
     /// Those of them that a source has dropped, even if this version lacks them.
     pub abandoned: Vec<String>,
+    /// Those that other sources still have, while the first one's rows may have their former values.
+    pub partly_dropped: Vec<String>,
     /// The stream whose version of a shared key is visible, whichever was written last.
     pub preferred_stream: Option<SourceTabletId>,
     /// The distribution of its rows over the servers.

@@ -272,7 +272,7 @@ async fn rows_without_a_key_are_found_while_only_some_servers_have_dropped_a_col
     let before = site.copies();
 
     // The rows with ID 0 differ only in the columns that will be dropped. The second server's comes
-    // first, so the first server's update removes it in place of its own.
+    // first, so the first server's update would remove it in place of its own.
     for (number, source) in [(2, &site.sources[1]), (1, &site.sources[0])] {
         source.execute("ALTER TABLE t ADD filled int DEFAULT 5").await;
         let rows = format!("({number}, 0, {number}, {number}), (0, 0, {number}, {number})");
@@ -281,13 +281,18 @@ async fn rows_without_a_key_are_found_while_only_some_servers_have_dropped_a_col
     }
 
     site.sources[0].execute("ALTER TABLE t DROP plain, DROP filled").await;
+    site.sources[0].execute("UPDATE t SET n = 9 WHERE id = 1").await;
+    site.daemon.until_green();
+    site.assert_no_copy(before, "only one row matches");
     for (n, source) in (1..).zip(&site.sources) {
         source.execute(&format!("UPDATE t SET n = {n}")).await;
         site.daemon.until_green();
+        let kept = "SELECT count(*) FROM t WHERE plain = 2 AND filled = 2";
+        assert_eq!(site.replica.execute(kept).await, ["2"], "{}", site.daemon.log());
     }
     let rows = site.replica.execute("SELECT id, n FROM t ORDER BY 1, 2").await;
     assert_eq!(rows, ["0|1", "0|2", "1|1", "2|2"], "{}", site.daemon.log());
-    site.assert_no_copy(before, "one server has dropped the columns");
+    let before = site.copies();
 
     // Both servers get a row whose only difference is a column that the second one has yet to add.
     // The second server's is the longer one, because of the dropped column.

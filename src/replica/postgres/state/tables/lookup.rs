@@ -146,6 +146,14 @@ impl ReplicaTables {
 
         let sources = self.sources.current();
         info.has_several_sources = sources.live.len() > 1;
+        if info.has_several_sources && !sources.has_column {
+            let in_use = mapping.columns.values().filter(|column| !column.is_dropped);
+            let mut names = Vec::from_iter(in_use.map(|column| column.name.clone()));
+            names.retain(|name| info.abandoned.contains(name));
+            if !names.is_empty() && !self.history.is_copied_since_altered(table) {
+                info.partly_dropped = names;
+            }
+        }
         info.marks_inserts = !sources.has_common_clock;
         info.follows_source = policy.missing.follows;
         info.preferred_stream = self
