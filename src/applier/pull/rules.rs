@@ -26,18 +26,19 @@ pub(super) struct RulesReading<'a> {
 }
 
 impl<'a> RulesReading<'a> {
-    /// Begins the reading for a run that ends at this WAL position.
+    /// Begins the reading for a run that ends at this WAL position, and has these commits.
     pub(super) fn begin(
         &mut self,
         puller: &'a Puller,
         opened: &'a StreamOpened,
         follower: &'a dyn SchemaFollower,
         upto: u64,
+        xids: Vec<u32>,
     ) {
         let job: BoxFuture<'a, Result<bool, SessionError>> = Box::pin(async move {
             tokio::select! {
                 biased;
-                result = read(puller, opened, follower, upto) => result,
+                result = read(puller, opened, follower, upto, &xids) => result,
                 error = give_up_at_shutdown(puller) => Err(error),
             }
         });
@@ -67,10 +68,11 @@ async fn read(
     opened: &StreamOpened,
     follower: &dyn SchemaFollower,
     upto: u64,
+    xids: &[u32],
 ) -> Result<bool, SessionError> {
     let stream = &puller.context.name;
     let mut has_failed = false;
-    while let Err(cause) = follower.read_rules(stream, upto).await {
+    while let Err(cause) = follower.read_rules(stream, upto, xids).await {
         if !has_failed {
             warn!(parent: None, %stream, %cause, "the stream is waiting");
         }

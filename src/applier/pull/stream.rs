@@ -46,6 +46,8 @@ pub(crate) struct Pull<'a> {
     tablets: &'a [Tablet],
     /// The run that is accumulating.
     router: BatchRouter,
+    /// The xids of the transactions that commit in that run.
+    committed: Vec<u32>,
     /// The positions and sizes of the runs that are not acknowledged yet.
     window: Window,
     /// The run that is being written to the tablets.
@@ -86,6 +88,7 @@ impl<'a> Pull<'a> {
             opened,
             tablets,
             router,
+            committed: Vec::new(),
             window: Window::new(opened.resume.after, REPORTS_IN_FLIGHT),
             storing: Storing::default(),
             rules: RulesReading::default(),
@@ -264,11 +267,12 @@ impl<'a> Pull<'a> {
             self.window.storing(run.report.upto, run.bytes);
             self.turn.record_run();
             self.awaited_run = self.turn.is_light().then(|| self.puller.pace.await_run());
+            let xids = std::mem::take(&mut self.committed);
             let follower = self.tablets.first().and_then(|first| first.leader.schema()?.follower());
             if let Some(follower) = follower
                 && !run.report.facts.is_empty()
             {
-                self.rules.begin(self.puller, self.opened, follower, run.report.upto.term);
+                self.rules.begin(self.puller, self.opened, follower, run.report.upto.term, xids);
             }
             self.storing.begin(self.volatility.store(self.tablets, run));
         }
@@ -380,6 +384,7 @@ impl<'a> Pull<'a> {
         self.window.received(batch.upto);
 
         self.volatility.on_batch(&batch);
+        self.committed.extend(&batch.committed);
         self.router.push(batch).map_err(SessionError::Stop)?;
 
         // Advance the tablet's watermark even if the batch has no writes. If the tablet later loses

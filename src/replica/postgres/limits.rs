@@ -82,7 +82,7 @@ pub const RULES_PAUSE_FACTOR: u32 = 3;
 /// The longest such pause. A reading that describes changed objects is much slower than the next.
 pub const RULES_PAUSE_MAX: Duration = Duration::from_millis(500);
 
-/// Interval between readings of a source's rules, while a transaction there is changing roles.
+/// Interval between readings of a source's rules, while they may miss a commit.
 pub const RULES_REPEAT_AFTER: Duration = Duration::from_millis(20);
 
 /// How long such readings are repeated before the wait is reported.

@@ -124,7 +124,7 @@ impl Fact {
 
 /// A text that is neither stored nor printed.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
-struct Secret(String);
+pub(crate) struct Secret(String);
 
 impl fmt::Debug for Secret {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {

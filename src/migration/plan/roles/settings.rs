@@ -26,9 +26,11 @@ impl SettingValues {
         for row in sql.query(QUERY, &[]).await? {
             self.0.insert(row.try_get("digest")?, row.try_get("value")?);
         }
-        for (_, value) in Settings::read(sql).await?.for_readers() {
+        let settings = Settings::read(sql).await?;
+        for (_, value) in settings.for_readers() {
             self.0.insert(digest(value), value.clone());
         }
+        self.0.extend(settings.custom_values.into_iter().map(|(digest, value)| (digest, value.0)));
         Ok(())
     }
 
@@ -67,6 +69,7 @@ impl Planner {
                     names.insert(name);
                 }
             }
+            names.extend(source.settings.server_wide.keys());
         }
         names
     }
@@ -76,7 +79,9 @@ impl Planner {
     pub(super) fn setting_request(&self, change: &Change) -> Option<String> {
         match change {
             Change::Grant(Fact::Setting { name, digest, .. }) if is_custom(name) => {
-                let value = self.sources.iter().find_map(|it| it.custom_values.get(digest))?;
+                let value = self.sources.iter().find_map(|it| {
+                    it.custom_values.get(digest).or_else(|| it.settings.custom_values.get(digest))
+                })?;
                 Some(format!("SET {}", json!({ "name": name, "value": value.0 })))
             }
             Change::Revoke(Fact::Setting { name, .. }) if is_custom(name) => {
@@ -117,13 +122,19 @@ pub(super) fn with_server_wide(
     replica: &Roles,
     at_replica: &Settings,
 ) -> Arc<Roles> {
+    let built_in = source
+        .settings
+        .for_readers()
+        .map(|(name, value)| (name, digest(value), source.settings.differs_from(at_replica, name)));
+    let custom = source.settings.server_wide.iter().map(|(name, digest)| {
+        (name, digest.clone(), at_replica.server_wide.get(name) != Some(digest))
+    });
+
     let mut extended = Arc::clone(source);
-    for (name, value) in source.settings.for_readers() {
-        let is_needed = source.settings.differs_from(at_replica, name)
-            || replica.setting(PUBLIC, name).is_some();
+    for (name, digest, differs) in built_in.chain(custom) {
+        let is_needed = differs || replica.setting(PUBLIC, name).is_some();
         if is_needed && source.setting(PUBLIC, name).is_none() {
-            let fact =
-                Fact::Setting { role: PUBLIC.into(), name: name.clone(), digest: digest(value) };
+            let fact = Fact::Setting { role: PUBLIC.into(), name: name.clone(), digest };
             Arc::make_mut(&mut extended).facts.insert(fact);
         }
     }

@@ -10,6 +10,7 @@ mod statements;
 pub(crate) use report::differences;
 pub(crate) use statements::as_source;
 
+use crate::roles::Secret;
 use crate::tokens::unquote;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,6 +35,12 @@ pub struct Settings {
     /// Only such a function can make a generated column or an index depend on a setting.
     function: Option<String>,
     has_citus: bool,
+    /// The applications' own settings that policies or views read, and that come from the server's
+    /// configuration, with the digests of their values.
+    pub(crate) server_wide: BTreeMap<String, String>,
+    /// Those values, by their digests.
+    #[serde(skip_serializing)]
+    pub(crate) custom_values: BTreeMap<String, Secret>,
 }
 
 impl Settings {
@@ -50,6 +57,8 @@ impl Settings {
         self.base.clone_from(&mapping.base);
         // The translation gives each function a path of its own.
         self.values.remove(SEARCH_PATH);
+        // The replica's database is shared with unrelated sources.
+        self.server_wide.clear();
         if let Some(value) = self.values.get_mut(TEXT_SEARCH)
             && let Some(path) = paths(&tokenize(&value.clone())).first()
             && let [schema, name] = &path.names[..]
@@ -152,7 +161,7 @@ pub(crate) struct Fingerprint {
     /// A hash of `ALTER DATABASE … SET` and the like, which only a new session obeys.
     pub(crate) defaults: Option<String>,
     /// When the session has last loaded the server's configuration.
-    loaded_at: Option<String>,
+    pub(crate) loaded_at: Option<String>,
 }
 
 impl Fingerprint {

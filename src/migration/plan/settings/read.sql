@@ -41,6 +41,35 @@ stored AS MATERIALIZED (
     WHERE setdatabase IN (0, (
             SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()))
         AND setrole IN (0, (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = session_user))),
+-- The applications' own settings that policies and views read, also in a function that they call.
+-- Printing an expression would lock its tables, so the names are decoded from the stored trees, in
+-- which `current_setting` has the OID 2077 or 3294.
+helpers AS MATERIALIZED (
+    SELECT prosrc, prosqlbody FROM pg_catalog.pg_proc WHERE oid = ANY (ARRAY(
+        SELECT refobjid FROM pg_catalog.pg_depend
+        WHERE refclassid = 'pg_catalog.pg_proc'::regclass AND refobjid = ANY (ARRAY(SELECT oid FROM functions))
+            AND classid IN ('pg_catalog.pg_policy'::regclass, 'pg_catalog.pg_rewrite'::regclass)))),
+filters (name) AS MATERIALIZED (
+    SELECT pg_catalog.lower((
+        SELECT pg_catalog.string_agg(pg_catalog.chr(least(code::int, 127)), '' ORDER BY place)
+        FROM pg_catalog.string_to_table(found[1], ' ') WITH ORDINALITY AS bytes (code, place)))
+    FROM (
+        SELECT polqual::text FROM pg_catalog.pg_policy
+        UNION ALL SELECT ev_action::text FROM pg_catalog.pg_rewrite WHERE oid >= 16384
+        UNION ALL SELECT prosqlbody::text FROM helpers) AS trees (tree),
+        pg_catalog.regexp_matches(
+            CASE WHEN tree LIKE '%:funcid 2077 %' OR tree LIKE '%:funcid 3294 %' THEN tree END,
+            ':funcid (?:2077|3294) [^{]*[{]CONST [^[}]*[[] (?:-?[0-9]+ ){4}([1-9][0-9]*(?: [1-9][0-9]*)*) []]', 'g') AS found
+    UNION SELECT pg_catalog.lower(found[1]) FROM helpers,
+        pg_catalog.regexp_matches(prosrc, 'current_setting"?\s*\(\s*\x27(\w+\.[\w.]+)\x27', 'gi') AS found),
+server_wide AS (
+    SELECT name, value, pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(value)), 'hex') AS digest
+    FROM (
+        SELECT name, pg_catalog.current_setting(name, true) AS value FROM filters
+        -- These are the flags of a setting that has a value, and that no extension has defined.
+        WHERE pg_catalog.pg_settings_get_flags(name) = '{NO_SHOW_ALL,NOT_IN_SAMPLE}'
+            AND pg_catalog.strpos(name, '.') > 0 AND NOT pg_catalog.starts_with(name, 'untorn.')
+            AND name NOT IN (SELECT pg_catalog.lower(s.name) FROM stored s)) AS found),
 effective (name, value) AS (
     -- A setting of the session's own role is not the application's.
     SELECT name, coalesce((
@@ -66,6 +95,8 @@ SELECT pg_catalog.json_build_object(
                 IN (pg_catalog.lower(cfgname), pg_catalog.lower(nspname || '.' || cfgname))
             ORDER BY c.oid LIMIT 1) END))
         FROM effective),
+    'server_wide', (SELECT coalesce(pg_catalog.json_object_agg(name, digest), '{}') FROM server_wide),
+    'custom_values', (SELECT coalesce(pg_catalog.json_object_agg(digest, value), '{}') FROM server_wide),
     'function', (SELECT pg_catalog.min(proname::text) FROM pg_catalog.pg_proc
         WHERE oid = ANY (ARRAY(TABLE called))),
     'has_citus', EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'))::text

@@ -6,9 +6,11 @@
 use super::Watch;
 use crate::catalog::Catalog;
 use crate::roles::passwords;
+use crate::settings::Fingerprint;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 use untorn_core::pg_text::lsn::parse_lsn;
+use untorn_core::record::XidSnapshot;
 use untorn_pg_client::catalog_changes::{HAS_RELIABLE_NOTES, ROLES_FINGERPRINT};
 use untorn_pg_client::pipelined::try_join3;
 use untorn_pg_client::{Failure, Sql};
@@ -28,6 +30,10 @@ pub struct RulesReading {
     pub covers: u64,
     /// How far the server had flushed its WAL.
     pub wal_end: u64,
+    /// The transactions that the reading has seen.
+    pub snapshot: XidSnapshot,
+    /// The XID that the server assigns next.
+    pub next_xid: u32,
     /// A backend that is changing roles. Without one, the reading has also seen every transaction
     /// that the server had sent as committed when the reading began.
     pub changing_process: Option<i32>,
@@ -108,7 +114,17 @@ impl Watch {
             oldest_xid: row.try_get("oldest_xid")?,
             next_xid: row.try_get("next_xid")?,
         };
-        if !self.roles.have_fingerprint(row.try_get("roles")?) {
+        let snapshot = XidSnapshot::parse(row.try_get("snapshot")?).ok_or_else(invalid)?;
+        let has_new_roles = !self.roles.have_fingerprint(row.try_get("roles")?);
+        let loaded_at: Option<String> = row.try_get("loaded_at")?;
+        let is_reloaded =
+            self.settings.as_ref().is_none_or(|(known, _)| known.loaded_at != loaded_at);
+        // A database's setting that is removed may have hidden one of the server.
+        if has_new_roles || is_reloaded {
+            let fingerprint = Fingerprint::read(&sql).await?;
+            sql = self.update_settings(sql, fingerprint, began_at).await?;
+        }
+        if has_new_roles {
             let observation = self.target.watcher().begin(&sql).await?;
             self.roles.update(&mut sql, &observation).await?;
             sql.text("COMMIT").await?;
@@ -122,7 +138,8 @@ impl Watch {
         let catalog = if row.try_get("has_notes")? { None } else { Some(self.read().await?) };
         let effort = began_at.elapsed().saturating_sub(round_trip * CATALOG_ROUND_TRIPS);
         let covers = self.rules.horizon.advance(progress);
-        Ok(RulesReading { covers, wal_end: progress.wal_end, changing_process, catalog, effort })
+        let (wal_end, next_xid) = (progress.wal_end, progress.next_xid as u32);
+        Ok(RulesReading { covers, wal_end, snapshot, next_xid, changing_process, catalog, effort })
     }
 
     /// Reads the passwords, unless they are known to have this hash.

@@ -20,6 +20,8 @@ pub struct SourceBatch {
     /// The xids of the other transactions whose branches open in this batch, sorted by opening
     /// position, except for [`Record::Ordinary`]. Empty for sources that are never copied.
     pub xids: Vec<(OpId, u32)>,
+    /// For a PostgreSQL source: the xids of the transactions that commit in this batch.
+    pub committed: Vec<u32>,
     /// The position to resume after once this batch is durable: at or after the last record's.
     pub upto: OpId,
     /// The position that the stream is known to have reached without carrying records (a

@@ -28,7 +28,7 @@ use untorn_api::tablet::schema::Freshness;
 use untorn_api::tablet::{ApplyBatch, Sources, TabletError};
 use untorn_core::coordinator::{Decided, TableSwitch, Work};
 use untorn_core::problem::{Kind, Problem};
-use untorn_core::record::{LogPosition, SourceTabletId};
+use untorn_core::record::{LogPosition, SourceTabletId, XidSnapshot};
 use untorn_pg_client::Failure;
 use untorn_schema::Stage;
 use untorn_schema::roles::Roles;
@@ -86,15 +86,27 @@ struct Source {
     unread: Option<Rows>,
     /// The readings have seen every transaction up to this WAL position.
     covered: u64,
-    /// They have seen every commit record up to this position.
-    seen_wal: u64,
-    /// The end of the WAL at the last reading. A commit just before it may not have been visible.
+    /// The end of the WAL at the last reading, and the transactions that it has seen. A commit is
+    /// in the WAL before it is visible, for as long as it waits for a synchronous standby.
     wal_end: u64,
+    snapshot: XidSnapshot,
+    next_xid: u32,
+    /// A backend that was changing roles then, and may have sent its commit already.
+    changing_process: Option<i32>,
     /// How far the stream has reported, if a reading has seen all its commits. Otherwise zero,
     /// because an unseen commit may be that of an earlier PREPARE.
     reported: u64,
     /// The earliest time of the next reading for rows.
     next_at: Option<Instant>,
+}
+
+/// The rows for which a source is asked.
+#[derive(Clone, Copy)]
+enum Awaited<'a> {
+    /// [`Source::unread`].
+    Decided,
+    /// Those that its stream is about to report: up to this WAL position, with these commits.
+    Run { upto: u64, xids: &'a [u32] },
 }
 
 /// Where some rows are in the transaction log, and in their source's WAL.
@@ -118,6 +130,29 @@ impl Source {
 
     fn must_be_asked(&self) -> bool {
         self.unread.is_some_and(|rows| rows.wal_position > self.covered.max(self.reported))
+    }
+
+    fn needs_reading(&self, awaited: Awaited<'_>) -> bool {
+        match awaited {
+            Awaited::Decided => self.must_be_asked(),
+            Awaited::Run { upto, .. } => upto > self.wal_end || self.obstacle(awaited).is_some(),
+        }
+    }
+
+    /// Returns why the last reading may have missed one of the awaited commits.
+    fn obstacle(&self, awaited: Awaited<'_>) -> Option<String> {
+        match awaited {
+            Awaited::Decided => {
+                self.changing_process.map(|process| format!("process {process} is changing roles"))
+            }
+            Awaited::Run { xids, .. } => {
+                // A transaction that has not even begun there was lost in a failover.
+                let has_begun = |xid: u32| xid.wrapping_sub(self.next_xid).cast_signed() < 0;
+                let mut unseen = xids.iter().copied().filter(|xid| !self.snapshot.contains(*xid));
+                let xid = unseen.find(|xid| has_begun(*xid))?;
+                Some(format!("transaction {xid} waits for a synchronous standby"))
+            }
+        }
     }
 }
 
@@ -296,18 +331,23 @@ impl Follower {
     }
 
     /// Asks a source whose stream is about to report its transactions up to this WAL position.
-    pub(super) async fn read_rules_for_report(&self, name: &str, upto: u64) -> Result<(), Problem> {
+    pub(super) async fn read_rules_for_report(
+        &self,
+        name: &str,
+        upto: u64,
+        xids: &[u32],
+    ) -> Result<(), Problem> {
         let Some(index) = self.source_index(name) else { return Ok(()) };
         let has_readers = self.rules.lock().had_readers();
-        let is_read = has_readers
-            && Box::pin(self.ask_source(index, |source: &Source| upto > source.seen_wal)).await?;
+        let is_read =
+            has_readers && Box::pin(self.ask_source(index, Awaited::Run { upto, xids })).await?;
         self.rules.lock().sources[index].reported = if is_read { upto } else { 0 };
         Ok(())
     }
 
     async fn ask_sources(&self) -> Result<(), TabletError> {
         let ask = |index: usize| async move {
-            let is_read = Box::pin(self.ask_source(index, Source::must_be_asked)).await?;
+            let is_read = Box::pin(self.ask_source(index, Awaited::Decided)).await?;
             if is_read {
                 self.rules.lock().sources[index].unread = None;
             }
@@ -320,16 +360,12 @@ impl Follower {
     }
 
     /// Like [`Self::read_until_seen`], but returns `false` as soon as a promotion waives the rules.
-    async fn ask_source(
-        &self,
-        index: usize,
-        is_needed: impl Fn(&Source) -> bool + Send,
-    ) -> Result<bool, Problem> {
+    async fn ask_source(&self, index: usize, awaited: Awaited<'_>) -> Result<bool, Problem> {
         let waived = self.access_waived.notified();
         if self.guard.lock().is_waived() {
             return Ok(false);
         }
-        let asked = timeout(self.read_timeout.current(), self.read_until_seen(index, is_needed));
+        let asked = timeout(self.read_timeout.current(), self.read_until_seen(index, awaited));
         let result = tokio::select! {
             biased;
             result = asked => result,
@@ -351,37 +387,35 @@ impl Follower {
         Err(source.problem(Kind::AccessExceeded, message).with_remedy(remedy))
     }
 
-    /// Reads the rules of the source with this index while that `is_needed`, until a reading has
-    /// seen every commit that has arrived.
-    async fn read_until_seen(
-        &self,
-        index: usize,
-        is_needed: impl Fn(&Source) -> bool + Send,
-    ) -> Result<(), Failure> {
+    /// Reads the rules of the source with this index, until a reading has seen these rows' commits.
+    async fn read_until_seen(&self, index: usize, awaited: Awaited<'_>) -> Result<(), Failure> {
         let began_at = Instant::now();
         loop {
             let known = self.rules.lock().sources[index].clone();
-            if !is_needed(&known) {
+            if !known.needs_reading(awaited) {
                 return Ok(());
             }
             if let Some(next_at) = known.next_at.filter(|at| *at > Instant::now()) {
                 sleep_until(next_at).await;
             }
-            match Box::pin(self.read_source_rules(index)).await? {
-                Seen::All => return Ok(()),
-                Seen::Uncertain => {}
-                Seen::AllBut(process) if began_at.elapsed() >= RULES_REPEAT_MAX => {
-                    return Err(Failure::connection(format!(
-                        "process {process} is changing roles"
-                    )));
+            if !Box::pin(self.read_source_rules(index)).await? {
+                continue;
+            }
+
+            let obstacle = self.rules.lock().sources[index].obstacle(awaited);
+            match obstacle {
+                None => return Ok(()),
+                Some(cause) if began_at.elapsed() >= RULES_REPEAT_MAX => {
+                    return Err(Failure::connection(cause));
                 }
-                Seen::AllBut(_) => sleep(RULES_REPEAT_AFTER).await,
+                Some(_) => sleep(RULES_REPEAT_AFTER).await,
             }
         }
     }
 
-    /// Makes one reading of a source's rules, and records it.
-    async fn read_source_rules(&self, source: usize) -> Result<Seen, Failure> {
+    /// Makes one reading of a source's rules, and records it. Returns `false` if a stream has
+    /// opened meanwhile, perhaps on another server.
+    async fn read_source_rules(&self, source: usize) -> Result<bool, Failure> {
         let mut watch = self.sources[source].lock().await;
         let round = self.machine().begin_round(Freshness::Now);
         let result = watch.read_rules().await;
@@ -390,7 +424,7 @@ impl Follower {
 
         let mut state = self.state.lock();
         if state.machine.is_early(&round) {
-            return Ok(Seen::Uncertain);
+            return Ok(false);
         }
         let mut rules = self.rules.lock();
         if let Some(catalog) = reading.catalog {
@@ -399,13 +433,14 @@ impl Follower {
         }
         let source = &mut rules.sources[source];
         source.covered = reading.covers;
-        if reading.changing_process.is_none() {
-            source.seen_wal = std::mem::replace(&mut source.wal_end, reading.wal_end);
-        }
+        source.wal_end = reading.wal_end;
+        source.snapshot = reading.snapshot;
+        source.next_xid = reading.next_xid;
+        source.changing_process = reading.changing_process;
         // Under a continuous load, the source would otherwise do nothing but read its catalog.
         let pause = RULES_PAUSE_MAX.min(reading.effort * RULES_PAUSE_FACTOR);
         source.next_at = Some(Instant::now() + pause);
-        Ok(reading.changing_process.map_or(Seen::All, Seen::AllBut))
+        Ok(true)
     }
 
     /// Makes the replica's roles follow a reading that is newer than all rows at hand. Returns
@@ -478,15 +513,6 @@ impl Follower {
     }
 }
 
-/// Which of the commits that had arrived a reading has seen.
-enum Seen {
-    All,
-    /// A stream has opened meanwhile, perhaps on another server.
-    Uncertain,
-    /// This backend may have committed a change of the roles that is not visible yet.
-    AllBut(i32),
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -524,5 +550,15 @@ mod tests {
             }
         }
         assert_eq!(asked, [1, 4]);
+    }
+
+    #[test]
+    fn a_run_needs_a_reading_that_has_reached_it_and_sees_its_commits() {
+        let snapshot = XidSnapshot::parse("10:12:10").unwrap();
+        let source = Source { wal_end: 100, snapshot, next_xid: 13, ..Source::default() };
+        let needs = |upto, xids: &[u32]| source.needs_reading(Awaited::Run { upto, xids });
+        assert!(!needs(100, &[9, 11]));
+        assert!(needs(101, &[]) && needs(100, &[11, 10]) && needs(100, &[12]));
+        assert_eq!(source.obstacle(Awaited::Run { upto: 200, xids: &[13] }), None);
     }
 }

@@ -260,7 +260,8 @@ impl TransactionAssembler {
                 let transaction = self.take_current("PREPARE")?;
                 self.prepare(transaction, end_lsn, frame::time(timestamp), gid.clone());
             }
-            Message::CommitPrepared { end_lsn, timestamp, ref gid, .. } => {
+            Message::CommitPrepared { xid, end_lsn, timestamp, ref gid, .. } => {
+                self.batch.committed.push(xid);
                 self.commit_prepared(end_lsn, frame::time(timestamp), gid);
             }
             Message::RollbackPrepared { rollback_end_lsn, ref gid, .. } => {
@@ -400,6 +401,7 @@ impl TransactionAssembler {
             return;
         }
 
+        self.batch.committed.push(transaction.xid());
         if transaction.is_ordinary() {
             self.push_ordinary(transaction, end, time);
             self.advance(end);

@@ -3,6 +3,8 @@
 use super::{LOG, count_as};
 use crate::migrations::follow_schema::{POLLING, Site, until_followed};
 use crate::operations::green::until_true;
+use untorn_support::daemon::Daemon;
+use untorn_support::postgres::{Postgres, execute};
 
 const DOCS: &str = "CREATE ROLE staff; CREATE ROLE ann LOGIN IN ROLE staff;
     CREATE TABLE docs (tenant text PRIMARY KEY); GRANT SELECT ON docs TO staff";
@@ -113,23 +115,66 @@ async fn a_revocation_that_waits_for_a_synchronous_standby_precedes_its_rows() {
     let site = Site::start_beside(DOCS, "").await;
     let source = &site.sources[0];
     site.replica.execute("ALTER ROLE ann LOGIN").await;
-    source.execute("ALTER SYSTEM SET synchronous_standby_names = 'absent'").await;
-    source.execute("SELECT pg_reload_conf()").await;
-    until_true(source, "SELECT current_setting('synchronous_standby_names') = 'absent'").await;
-
-    // A commit waits only once the checkpointer has loaded the setting too.
-    source.execute("CHECKPOINT").await;
-    let revoke = source.execute("REVOKE staff FROM ann; INSERT INTO docs VALUES ('secret')");
-    let release = async {
-        let problem = site.until_trouble("access-exceeded").await;
-        assert!(problem.to_string().contains("is changing roles"), "{problem}");
-        assert!(site.replica.execute("TABLE docs").await.is_empty());
-        source.execute("ALTER SYSTEM RESET synchronous_standby_names").await;
+    let set_standbys = async |names: &str| {
+        source.execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'")).await;
         source.execute("SELECT pg_reload_conf()").await;
     };
-    tokio::join!(revoke, release);
-    site.replica.until_rows("TABLE docs").await;
-    assert_eq!(count_as(&site.replica, "ann", "docs").await, None);
+
+    // The first rows may arrive before untorn knows of the login.
+    for key in ["plain", "prepared"] {
+        let mut commit = format!("REVOKE staff FROM ann; INSERT INTO docs VALUES ('{key}')");
+        if key == "prepared" {
+            site.deliver(0, "GRANT staff TO ann").await;
+            until_followed(&site.daemon).await;
+            source.execute(&format!("BEGIN; {commit}; PREPARE TRANSACTION 'later'")).await;
+            commit = "COMMIT PREPARED 'later'".to_owned();
+        }
+        set_standbys("absent").await;
+        until_true(source, "SELECT current_setting('synchronous_standby_names') = 'absent'").await;
+        // A commit waits only once the checkpointer has loaded the setting too.
+        source.execute("CHECKPOINT").await;
+
+        let arrived = format!("SELECT 1 FROM docs WHERE tenant = '{key}'");
+        let release = async {
+            let problem = site.until_trouble("access-exceeded").await.to_string();
+            let causes = ["is changing roles", "waits for a synchronous standby"];
+            assert!(causes.iter().any(|cause| problem.contains(cause)), "{problem}");
+            assert!(site.replica.execute(&arrived).await.is_empty());
+            set_standbys("").await;
+        };
+        tokio::join!(source.execute(&commit), release);
+        site.replica.until_rows(&arrived).await;
+        assert_eq!(count_as(&site.replica, "ann", "docs").await, None);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_setting_of_the_server_that_a_policy_reads_follows() {
+    let (source, replica) =
+        tokio::join!(Postgres::start_with(&["app.unread=secret"]), Postgres::start_replica());
+    let bar = async |source: &Postgres, tenant: &str| {
+        // ALTER SYSTEM accepts only a name that the session knows.
+        let session = source.connect().await;
+        execute(&session, "SET app.barred = ''").await;
+        execute(&session, &format!("ALTER SYSTEM SET app.barred = '{tenant}'")).await;
+        source.execute("SELECT pg_reload_conf()").await;
+        let loaded = format!("SELECT 1 WHERE current_setting('app.barred', true) = '{tenant}'");
+        source.until_rows(&loaded).await;
+    };
+    let policy = "ALTER TABLE docs ENABLE ROW LEVEL SECURITY; INSERT INTO docs VALUES ('a');
+        CREATE POLICY open ON docs
+        USING (tenant IS DISTINCT FROM current_setting('app.barred', true))";
+    source.execute(&format!("{LOG}; {DOCS}; {policy}")).await;
+    bar(&source, "a").await;
+    let mut site = Site { daemon: Daemon::new(""), sources: vec![source], replica };
+    site.init().await;
+    site.replica.execute("ALTER ROLE ann LOGIN").await;
+    assert_eq!(count_as(&site.replica, "ann", "docs").await, Some(0));
+
+    bar(&site.sources[0], "b").await;
+    site.deliver(0, "INSERT INTO docs VALUES ('b')").await;
+    assert_eq!(site.replica.execute(SETTINGS).await, ["app.barred=b"]);
+    assert_eq!(count_as(&site.replica, "ann", "docs").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
