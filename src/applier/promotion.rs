@@ -294,7 +294,6 @@ impl Inspector {
                 backfill.name
             ));
         }
-        risks.extend(self.conflicts().await.values().map(Problem::to_string));
         for failure in self.apply_failures() {
             if failure.cause.kind != Kind::ReplicaPromoted {
                 risks.push(failure.cause.to_string());

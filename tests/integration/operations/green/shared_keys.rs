@@ -119,6 +119,8 @@ async fn readers_are_held_until_the_servers_agree() {
     site.sources[1].execute(&set(1)).await;
     site.sources[1].execute("INSERT INTO marks VALUES (gen_random_uuid())").await;
     site.until_problem("key-overlap", TABLE).await;
+    let status = site.daemon.status().unwrap();
+    assert_eq!(status["safe_time_lag_seconds"], status["data_age_seconds"], "{status:#}");
 
     // The hold survives a restart, and its problem names the key and the column that differs.
     site.restart();

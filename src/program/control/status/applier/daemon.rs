@@ -86,6 +86,13 @@ impl ApplierView {
         {
             lag = lag.max(hold.seconds);
         }
+        // The transaction leader counts the rows that a conflict holds as applied.
+        if let Some(safe) = safe
+            && self.inspector.is_read_directly()
+            && !conflicts.is_empty()
+        {
+            lag = lag.max(self.data_age(&snapshot, safe, &streams));
+        }
         let held_by = safe_time_blocker(&snapshot, &streams);
 
         // A replica that accepts nothing delays every stream. None of them is the cause, so their
