@@ -31,12 +31,12 @@ pub enum SkipError {
     NoDifference { table: String },
     #[error(
         "the replica does not refuse {requested}: it refuses {refused}; only a refused \
-         transaction can be skipped"
+         transaction, or a marked one that lacks a part, can be skipped"
     )]
     OtherRefused { requested: String, refused: TransactionId },
     #[error(
         "the replica does not refuse {requested}: no transaction is refused; only a refused \
-         transaction can be skipped"
+         transaction, or a marked one that lacks a part, can be skipped"
     )]
     NoneRefused { requested: String },
 }

@@ -260,6 +260,9 @@ fn attention_headline(status: &Status) -> Option<Headline> {
         None if status.problems.iter().any(|it| it.kind == Kind::ConfigurationOutdated) => {
             "the configuration is outdated".to_owned()
         }
+        None if status.problems.iter().any(|it| it.kind == Kind::TransactionUndecided) => {
+            "readers wait for a transaction".to_owned()
+        }
         None => "the replica needs attention".to_owned(),
         Some(table) if unhealthy.len() == 1 => format!("table {table} needs attention"),
         Some(_) => format!("{} tables need attention", unhealthy.len()),

@@ -12,6 +12,9 @@ use crate::planted::{Bug, planted};
 use crate::problem::{Kind, Problem};
 use crate::record::{HybridTime, TransactionId};
 
+/// How to end a prepared transaction. A guess could split it at the sources.
+const AS_DECIDED: &str = "with COMMIT PREPARED or ROLLBACK PREPARED, as the coordinator has decided";
+
 /// The state of the periodic work on waiting transactions.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
 pub(crate) struct Stalls {
@@ -173,14 +176,14 @@ impl Coordinator {
                 let branch = transaction.branches.iter().find(is_open)?;
                 (
                     still_prepared(state, transaction, branch),
-                    "end it there with COMMIT PREPARED or ROLLBACK PREPARED".to_owned(),
+                    format!("end it there {AS_DECIDED}"),
                 )
             }
             Missing::Overlap => {
                 let (cause, declaration) = describe_overlap(state, transaction);
                 let remedy = format!(
-                    "end forgotten prepared transactions, and give each transaction one gid of \
-                     its own; or {declaration}, and restart untorn"
+                    "end forgotten prepared transactions {AS_DECIDED}, or pause such transactions \
+                     for a moment; {declaration}; a setting needs a restart"
                 );
                 (cause, remedy)
             }
