@@ -197,8 +197,9 @@ fn standby_headline(status: &Status) -> Option<Headline> {
         None => status.streams.is_empty() && status.data_age_seconds.is_some(),
     };
     if is_alone {
-        let text = match unavailable_servers(status) {
-            Some(servers) => format!("replication waits: {servers}"),
+        let obstacle = || status.leadership.as_ref()?.own_obstacle().map(str::to_owned);
+        let text = match unavailable_servers(status).or_else(obstacle) {
+            Some(cause) => format!("replication waits: {cause}"),
             None => "starting: taking over the transaction log".to_owned(),
         };
         return Some(Headline::new(ReplicationState::Standby, text));

@@ -4,6 +4,7 @@ use super::Trial;
 use crate::migrations::follow_schema::until_followed;
 use crate::migrations::unreadable::AS_UNTORN;
 use crate::tablets::cdc_source::output_text;
+use serde_json::Value;
 use std::path::PathBuf;
 use untorn_support::postgres::Postgres;
 
@@ -49,7 +50,9 @@ async fn the_command_line_is_the_whole_installation() {
     trial.daemon.terminate();
     trial.start();
     let remedy = "`untorn run --remove b`, which keeps its rows";
-    trial.daemon.until_status(remedy, |status| status.to_string().contains(remedy)).await;
+    let names_remedy =
+        |status: &Value| status["replication"]["headline"].to_string().contains(remedy);
+    trial.daemon.until_status(remedy, names_remedy).await;
     assert_eq!(b.execute("SELECT count(*) FROM pg_replication_slots").await, ["1"]);
 
     // The daemon drops the slot, and the next run everything else. That one also finds a password

@@ -13,7 +13,8 @@ use crate::problem::{Kind, Problem};
 use crate::record::{HybridTime, TransactionId};
 
 /// How to end a prepared transaction. A guess could split it at the sources.
-const AS_DECIDED: &str = "with COMMIT PREPARED or ROLLBACK PREPARED, as the coordinator has decided";
+const AS_DECIDED: &str =
+    "with COMMIT PREPARED or ROLLBACK PREPARED, as the coordinator has decided";
 
 /// The state of the periodic work on waiting transactions.
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
@@ -174,10 +175,7 @@ impl Coordinator {
             Missing::Outcome(_) | Missing::Commit(_) => {
                 let is_open = |b: &&Branch| !b.ended && state.head(b.stream).is_some();
                 let branch = transaction.branches.iter().find(is_open)?;
-                (
-                    still_prepared(state, transaction, branch),
-                    format!("end it there {AS_DECIDED}"),
-                )
+                (still_prepared(state, transaction, branch), format!("end it there {AS_DECIDED}"))
             }
             Missing::Overlap => {
                 let (cause, declaration) = describe_overlap(state, transaction);
