@@ -22,20 +22,11 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Server(Process);
 
 impl Server {
-    /// Starts the cluster in `dir` with the programs in `pg_bin`. Each setting is `name=value`.
+    /// Starts the cluster in `dir` with the programs in `pg_bin`, and these environment variables.
+    /// Each setting is `name=value`.
     ///
     /// # Errors
     /// The kind is [`io::ErrorKind::AddrInUse`] if another program has the port.
-    pub async fn start(
-        pg_bin: &Path,
-        dir: &Path,
-        port: u16,
-        settings: &[&str],
-    ) -> io::Result<Self> {
-        Self::start_with(&[], pg_bin, dir, port, settings).await
-    }
-
-    /// Like [`Self::start`], with these environment variables.
     pub async fn start_with(
         variables: &[(&str, &OsStr)],
         pg_bin: &Path,
@@ -154,11 +145,12 @@ fn initdb_command(pg_bin: &Path, data: &Path) -> io::Result<Command> {
     Ok(initdb)
 }
 
-/// Copies the cluster of the server at `port` into `data`, with these options of `pg_basebackup`.
-pub fn base_backup(pg_bin: &Path, port: u16, data: &Path, options: &[&str]) -> io::Result<()> {
+/// Returns the command that copies the cluster of the server at `port` into `data`.
+pub fn base_backup(pg_bin: &Path, port: u16, data: &Path) -> io::Result<Command> {
     let mut backup = as_server_user(Command::new(pg_bin.join("pg_basebackup")))?;
     backup.args(["-h", "127.0.0.1", "-U", "postgres", "-N", "-c", "fast", "-p", &port.to_string()]);
-    run(backup.args(options).arg("-D").arg(data)).map(drop)
+    backup.arg("-D").arg(data);
+    Ok(backup)
 }
 
 /// Makes a command run as the user `postgres` if this process runs as root, because PostgreSQL

@@ -59,9 +59,8 @@ impl Contest {
         pg_bin: &Path,
         sources: u16,
         dir: &Path,
-        password: Option<&str>,
     ) -> io::Result<Self> {
-        let sources = start_sources(pg_bin, sources, dir, password).await?;
+        let sources = start_sources(pg_bin, sources, dir).await?;
         let workers = [
             "max_logical_replication_workers=30",
             "max_worker_processes=40",
@@ -71,7 +70,7 @@ impl Contest {
         ];
         let settings = [&PUBLISHER_SETTINGS[..], &workers[..]].concat();
         let replica =
-            BenchServer::start_with_password(pg_bin, &dir.join("replica"), &settings, password)
+            BenchServer::start(pg_bin, &dir.join("replica"), &settings)
                 .await?;
         Ok(Self { sources, replica, timeout: TIMEOUT })
     }

@@ -1,6 +1,6 @@
 //! Sets up and runs the daemon that a benchmark measures.
 
-use super::server::BenchServer;
+use super::server::{BenchServer, password};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -17,15 +17,13 @@ pub fn choose_program(path: PathBuf) {
 }
 
 /// Returns a command for the program under test: the chosen one, the one that `UNTORN_PROGRAM`
-/// names, or else this one.
+/// names, or else this one. It has the password for the URLs of [`BenchServer`].
 pub fn program() -> io::Result<Command> {
-    if let Some(path) = CHOSEN_PROGRAM.get() {
-        return Ok(Command::new(path));
-    }
-    match std::env::var_os("UNTORN_PROGRAM") {
-        Some(path) => Ok(Command::new(path)),
-        None => std::env::current_exe().map(Command::new),
-    }
+    let named = || std::env::var_os("UNTORN_PROGRAM").map(PathBuf::from);
+    let chosen = CHOSEN_PROGRAM.get().cloned().or_else(named);
+    let mut command = Command::new(chosen.map_or_else(std::env::current_exe, Ok)?);
+    command.env("PGPASSWORD", password());
+    Ok(command)
 }
 
 pub fn config_file(database: &str, dir: &Path) -> PathBuf {

@@ -1,9 +1,14 @@
 //! PostgreSQL servers for benchmarks, each in a separate directory.
 
+use rand::RngExt;
+use rand::rngs::StdRng;
+use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 use untorn_harness::ports::free_port;
+use untorn_harness::process::run;
 use untorn_harness::server::{self, Server};
 
 /// Settings that make a server a source, and keep background work from disturbing the measurement.
@@ -21,8 +26,20 @@ pub struct BenchServer {
     pub port: u16,
     pub(super) pg_bin: PathBuf,
     pub(super) process: Server,
-    /// The superuser's password, unless the server trusts every client.
-    pub(super) password: Option<String>,
+}
+
+/// Returns the superuser's password on all servers of this process. Whoever has it can run programs
+/// as the servers' user, so pass it in `PGPASSWORD`, and never on a command line.
+#[must_use]
+pub fn password() -> &'static str {
+    static PASSWORD: LazyLock<String> =
+        LazyLock::new(|| format!("{:032x}", rand::make_rng::<StdRng>().random::<u128>()));
+    &PASSWORD
+}
+
+/// Returns the connection string of a database at this port, for a session or a subscription.
+pub(super) fn conninfo(port: u16, database: &str) -> String {
+    format!("host=127.0.0.1 port={port} user=postgres dbname={database} password={}", password())
 }
 
 /// Creates a server's directory, and returns the path for its data.
@@ -41,19 +58,6 @@ impl BenchServer {
         Self::start_on(free_port()?, pg_bin, dir, settings).await
     }
 
-    /// Like [`Self::start`]. With a password, the server is closed to the machine's other users.
-    pub(super) async fn start_with_password(
-        pg_bin: &Path,
-        dir: &Path,
-        settings: &[&str],
-        password: Option<&str>,
-    ) -> io::Result<Self> {
-        let Some(password) = password else { return Self::start(pg_bin, dir, settings).await };
-        server::initdb_with_password(pg_bin, &prepare(dir)?, password)?;
-        let server = Self::launch(free_port()?, pg_bin, dir, settings).await?;
-        Ok(Self { password: Some(password.to_owned()), ..server })
-    }
-
     /// Like [`Self::start`], on this port.
     pub(super) async fn start_on(
         port: u16,
@@ -61,7 +65,8 @@ impl BenchServer {
         dir: &Path,
         settings: &[&str],
     ) -> io::Result<Self> {
-        server::initdb(pg_bin, &prepare(dir)?).map_err(|error| match error.kind() {
+        let created = server::initdb_with_password(pg_bin, &prepare(dir)?, password());
+        created.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => io::Error::other(format!(
                 "{error}; specify the directory of the PostgreSQL programs with --pg-bin"
             )),
@@ -77,8 +82,11 @@ impl BenchServer {
         let pg_bin = self.pg_bin.clone();
         let port = self.port;
         // The backup runs on another thread, so that the benchmark's load continues.
-        tokio::task::spawn_blocking(move || server::base_backup(&pg_bin, port, &data, &["-R"]))
-            .await?
+        let copy = move || {
+            let mut backup = server::base_backup(&pg_bin, port, &data)?;
+            run(backup.arg("-R").env("PGPASSWORD", password())).map(drop)
+        };
+        tokio::task::spawn_blocking(copy).await?
     }
 
     /// Starts the existing cluster in `dir`.
@@ -88,8 +96,10 @@ impl BenchServer {
         dir: &Path,
         settings: &[&str],
     ) -> io::Result<Self> {
-        let process = Server::start(pg_bin, dir, port, settings).await?;
-        Ok(Self { port, pg_bin: pg_bin.to_owned(), process, password: None })
+        // A standby logs in at its primary.
+        let variables = [("PGPASSWORD", OsStr::new(password()))];
+        let process = Server::start_with(&variables, pg_bin, dir, port, settings).await?;
+        Ok(Self { port, pg_bin: pg_bin.to_owned(), process })
     }
 
     #[must_use]
@@ -106,11 +116,7 @@ impl BenchServer {
     /// The libpq keyword/value connection string of a database, for a subscription.
     #[must_use]
     pub fn conninfo(&self, database: &str) -> String {
-        let conninfo = format!("host=127.0.0.1 port={} user=postgres dbname={database}", self.port);
-        match &self.password {
-            Some(password) => format!("{conninfo} password={password}"),
-            None => conninfo,
-        }
+        conninfo(self.port, database)
     }
 
     /// Opens a session.

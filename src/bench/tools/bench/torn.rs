@@ -87,7 +87,7 @@ pub async fn torn(args: &TornArgs, out: &mut (impl Write + Send)) -> io::Result<
 
 /// Runs the transfers on this many source servers, and returns a result for each competitor.
 async fn run(args: &TornArgs, servers: u16, dir: &Path) -> io::Result<Vec<TornResult>> {
-    let contest = Contest::start(&args.pg_bin, servers, dir, None).await?;
+    let contest = Contest::start(&args.pg_bin, servers, dir).await?;
     Installation::new(UNTORN, &contest.sources, &contest.replica).install(dir).await?;
     let mut daemon = Daemon::start(UNTORN, dir)?;
     contest.subscribe().await?;

@@ -18,13 +18,12 @@ pub(super) async fn start_sources(
     pg_bin: &Path,
     servers: u16,
     dir: &Path,
-    password: Option<&str>,
 ) -> io::Result<Vec<BenchServer>> {
     let mut sources = Vec::new();
     for index in 0..servers {
         let dir = dir.join(format!("source-{index}"));
         let source =
-            BenchServer::start_with_password(pg_bin, &dir, &PUBLISHER_SETTINGS, password).await?;
+            BenchServer::start(pg_bin, &dir, &PUBLISHER_SETTINGS).await?;
         let first = u64::from(index) * ACCOUNTS;
         let accounts = format!(
             "CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL);

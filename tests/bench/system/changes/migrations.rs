@@ -206,6 +206,7 @@ async fn run_repack(program: &Path, source: &Node) -> io::Result<()> {
     let mut command = Command::new(program);
     let port = source.server.port.to_string();
     command.args(["-h", "127.0.0.1", "-U", "postgres", "-p", &port]);
+    command.env("PGPASSWORD", untorn_tools::bench::server::password());
     command.args(["--table", FIRST_NAME, "postgres"]);
     site::run(command).await
 }

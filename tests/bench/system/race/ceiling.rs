@@ -16,7 +16,7 @@ const HEADER_BYTES: usize = 25;
 /// Returns the seconds needed to stream the workload, up to the transaction that marks its end.
 pub async fn seconds(source: &BenchServer) -> io::Result<f64> {
     let target =
-        Target::parse("source", &source.url("postgres"), None).map_err(io::Error::other)?;
+        Target::parse("source", &source.conninfo("postgres"), None).map_err(io::Error::other)?;
     let started_at = Instant::now();
     let mut session = target
         .replication(Duration::ZERO)

@@ -7,7 +7,7 @@ use super::cost::{Clocks, Cost};
 use super::workload::Workload;
 use crate::bench::daemon::{Daemon, Installation, write_sections};
 use crate::bench::line::Line;
-use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS};
+use crate::bench::server::{conninfo, password, BenchServer, BenchSession, PUBLISHER_SETTINGS};
 use crate::bench::transfers::start_sources;
 use crate::bench::wait::{milliseconds_since, until_true};
 use futures::future::try_join_all;
@@ -95,7 +95,7 @@ pub(super) fn first_key(source: u64) -> u64 {
 impl<'a> Site<'a> {
     pub async fn start(layout: Layout<'_>, workload: Workload, dir: &'a Path) -> io::Result<Self> {
         let Layout { pg_bin, servers, rows, distance } = layout;
-        let sources = start_sources(pg_bin, servers, dir, None).await?;
+        let sources = start_sources(pg_bin, servers, dir).await?;
         let sessions =
             try_join_all(sources.iter().map(|source| source.connect("postgres"))).await?;
         let rows = (u64::from(rows) / u64::from(servers)).max(1);
@@ -141,13 +141,13 @@ impl<'a> Site<'a> {
         disk: &SlowDisk,
         competitors: &mut [Competitor],
     ) -> io::Result<Self> {
-        let BenchServer { port, pg_bin, process, password } = self.replica;
+        let BenchServer { port, pg_bin, process } = self.replica;
         process.stop()?;
         let settings = [&self.replica_settings[..], &[setting]].concat();
         let dir = self.dir.join("replica");
         let process =
             Server::start_with(&disk.environment(), &pg_bin, &dir, port, &settings).await?;
-        let replica = BenchServer { port, pg_bin, process, password };
+        let replica = BenchServer { port, pg_bin, process };
         for competitor in competitors {
             competitor.session = replica.connect(&competitor.database).await?;
         }
@@ -165,6 +165,7 @@ impl<'a> Site<'a> {
             let mut command = tokio::process::Command::new("bash");
             // Without `pipefail`, a failed dump would count as a very fast load.
             command
+                .env("PGPASSWORD", password())
                 .args(["-o", "pipefail", "-c", pipe])
                 .arg(&self.replica.pg_bin)
                 .arg(source.url("postgres"))
@@ -231,8 +232,7 @@ impl<'a> Site<'a> {
             return Ok(());
         }
         for (index, line) in self.subscription_lines.iter().enumerate() {
-            let source =
-                format!("host=127.0.0.1 port={} user=postgres dbname=postgres", line.port());
+            let source = conninfo(line.port(), "postgres");
             competitor.session.run(&statement(&format!("native_{index}"), &source)).await?;
         }
         Ok(())

@@ -134,7 +134,7 @@ struct TakeoverBench<'a> {
 /// Fails if a server fails, no daemon takes over, or a read is torn.
 pub async fn takeover(args: &TakeoverArgs, out: &mut (impl Write + Send)) -> io::Result<()> {
     let dir = args.output.scratch_dir("takeover");
-    let sources = start_sources(&args.pg_bin, 2, &dir.path, None).await?;
+    let sources = start_sources(&args.pg_bin, 2, &dir.path).await?;
     let cluster = match args.cluster {
         Some(kind) => Some(Cluster::start(kind, &args.pg_bin, &dir.path.join("log")).await?),
         None => None,

@@ -18,12 +18,11 @@ pub(super) struct Installation<'a> {
 impl<'a> Installation<'a> {
     pub(super) fn init(
         contest: &Contest,
-        password: &str,
         pg_bin: &Path,
         dir: &'a Path,
     ) -> io::Result<Self> {
         let mut program = program()?;
-        program.env("PGPASSWORD", password);
+        program.env("PGPASSWORD", crate::bench::server::password());
         let init = Init {
             program,
             pg_bin,

@@ -10,8 +10,6 @@ use super::directory::DemoDir;
 use super::{DemoArgs, DemoError};
 use crate::bench::contest::{Contest, NATIVE, Outcome, Pauses};
 use installation::Installation;
-use rand::RngExt;
-use rand::rngs::StdRng;
 use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -77,12 +75,9 @@ async fn replicate(args: &DemoArgs, pg_bin: &Path, dir: &Path) -> io::Result<Out
     };
 
     announce("Starting two shards and a replica, as temporary PostgreSQL servers")?;
-    // Whoever logs in as their superuser can run programs as the servers' user.
-    let password = format!("{:032x}", rand::make_rng::<StdRng>().random::<u128>());
-    let contest = Contest::start(pg_bin, SHARDS, dir, Some(&password)).await?;
-    let contest = Contest { timeout: TIMEOUT, ..contest };
+    let contest = Contest { timeout: TIMEOUT, ..Contest::start(pg_bin, SHARDS, dir).await? };
     announce("Setting them up: untorn init SHARD_1 SHARD_2 --to REPLICA")?;
-    let installation = Installation::init(&contest, &password, pg_bin, dir)?;
+    let installation = Installation::init(&contest, pg_bin, dir)?;
     announce("Copying the accounts: untorn run, and plain subscriptions for comparison")?;
     let mut daemon = Some(installation.start_daemon()?);
     installation.catch_up().await?;
