@@ -8,6 +8,7 @@ use super::limits::{BRIEF_LOCK_TIMEOUT_MS, CONNECTION_CHECK_INTERVAL};
 use super::literal;
 use super::sql::Sql;
 use sha2::{Digest, Sha256};
+use untorn_core::pg_text::scalar::hex;
 
 /// The settings for sources and replicas and for both kinds of session, so that copied, streamed
 /// and written rows have the same text form. Settings that a server's version does not have are
@@ -55,7 +56,7 @@ pub fn fixed(setting: &str) -> Option<&'static str> {
 /// Returns the SHA-256 digest of a setting's value, in hexadecimal.
 #[must_use]
 pub fn digest(value: &str) -> String {
-    Vec::from_iter(Sha256::digest(value).iter().map(|byte| format!("{byte:02x}"))).concat()
+    hex(&Sha256::digest(value))
 }
 
 /// Text is exchanged as UTF-8, except with a `SQL_ASCII` database, which accepts any bytes and

@@ -55,11 +55,7 @@ pub(crate) struct Contest {
 
 impl Contest {
     /// Starts this many sources with their accounts, and the replica's server.
-    pub(crate) async fn start(
-        pg_bin: &Path,
-        sources: u16,
-        dir: &Path,
-    ) -> io::Result<Self> {
+    pub(crate) async fn start(pg_bin: &Path, sources: u16, dir: &Path) -> io::Result<Self> {
         let sources = start_sources(pg_bin, sources, dir).await?;
         let workers = [
             "max_logical_replication_workers=30",
@@ -69,9 +65,7 @@ impl Contest {
             "wal_retrieve_retry_interval=200ms",
         ];
         let settings = [&PUBLISHER_SETTINGS[..], &workers[..]].concat();
-        let replica =
-            BenchServer::start(pg_bin, &dir.join("replica"), &settings)
-                .await?;
+        let replica = BenchServer::start(pg_bin, &dir.join("replica"), &settings).await?;
         Ok(Self { sources, replica, timeout: TIMEOUT })
     }
 

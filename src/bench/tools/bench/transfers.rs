@@ -22,8 +22,7 @@ pub(super) async fn start_sources(
     let mut sources = Vec::new();
     for index in 0..servers {
         let dir = dir.join(format!("source-{index}"));
-        let source =
-            BenchServer::start(pg_bin, &dir, &PUBLISHER_SETTINGS).await?;
+        let source = BenchServer::start(pg_bin, &dir, &PUBLISHER_SETTINGS).await?;
         let first = u64::from(index) * ACCOUNTS;
         let accounts = format!(
             "CREATE TABLE accounts (id int8 PRIMARY KEY, balance int8 NOT NULL);

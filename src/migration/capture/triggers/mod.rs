@@ -16,6 +16,7 @@ use notes::{
 };
 use sha2::{Digest, Sha256};
 use tokio_postgres::types::Type;
+use untorn_core::pg_text::scalar::hex;
 use untorn_pg_client::catalog_changes::AFFECTED;
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
@@ -118,8 +119,7 @@ impl Template {
             .replace(":usual_kind", USUAL_KIND)
             .replace(":usual_query", &usual_query)
             .replace(":other_kinds", other_kinds.trim_end());
-        let hash = Sha256::digest(&text);
-        let revision: String = hash.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        let revision = hex(&Sha256::digest(&text)[..8]);
         Self { text: text.replace(":revision", &revision), revision }
     }
 }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::Path;
 use untorn_control::config::inventory::Inventory;
+use untorn_core::pg_text::scalar::hex;
 use untorn_pg_client::{Failure, Sql, literal};
 
 /// A Helm release, as far as its jobs can identify it.
@@ -45,7 +46,7 @@ impl Owner {
         let hash = digest(&SHA256, read("ca.crt")?.as_bytes());
         Ok(Self {
             secret: format!("{}/{secret}", read("namespace")?.trim()),
-            cluster: hash.as_ref().iter().take(6).map(|byte| format!("{byte:02x}")).collect(),
+            cluster: hex(&hash.as_ref()[..6]),
         })
     }
 

@@ -20,6 +20,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use untorn_core::pg_text::scalar::hex;
 
 /// The header in which a response tells the token's holder the key of the status page.
 pub const PAGE_KEY_HEADER: &str = "untorn-page-key";
@@ -194,7 +195,7 @@ fn create(file: &Path) -> io::Result<Secret> {
     let mut random = [0; SECRET_BYTES];
     let filled = crypto_provider().secure_random.fill(&mut random);
     filled.map_err(|_| io::Error::other("the system provides no random numbers"))?;
-    let text = hexadecimal(&random);
+    let text = hex(&random);
 
     let new_file = file.with_extension("new");
     remove_if_exists(&new_file)?;
@@ -211,11 +212,7 @@ fn derive_page_key(secret: &Secret) -> io::Result<Secret> {
     let suite = suite.ok_or_else(|| io::Error::other("no hash function is available"))?;
     let text = format!("the status page of {}", secret.expose());
     let hash = suite.common.hash_provider.hash(text.as_bytes());
-    Ok(Secret::new(hexadecimal(&hash.as_ref()[..SECRET_BYTES])))
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    Ok(Secret::new(hex(&hash.as_ref()[..SECRET_BYTES])))
 }
 
 /// Compares in a time that does not depend on where the two differ.

@@ -134,12 +134,8 @@ impl fmt::Display for SourceTransactionId {
         match (self.as_ordinary(), std::str::from_utf8(&self.id)) {
             (Some((tablet, xid)), _) => write!(f, "{tablet}:{xid}")?,
             (None, Ok(text)) if text.chars().all(|c| !c.is_control()) => f.write_str(text)?,
-            _ => {
-                // A binary ID, such as a UUID, is shown in hex.
-                for byte in self.id.iter() {
-                    write!(f, "{byte:02x}")?;
-                }
-            }
+            // A binary ID, such as a UUID, is shown in hex.
+            _ => f.write_str(&crate::pg_text::scalar::hex(&self.id))?,
         }
         if self.incarnation > 0 {
             write!(f, "#{}", self.incarnation)?;

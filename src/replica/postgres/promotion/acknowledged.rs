@@ -4,13 +4,14 @@ use super::Session;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use untorn_api::promotion::Gap;
+use untorn_core::pg_text::scalar::hex;
 use untorn_core::problem::Problem;
 use untorn_pg_client::{Failure, Sql, Target};
 
 /// Returns the short name of the gap with this description.
 #[must_use]
 pub fn gap_id(description: &str) -> String {
-    Sha256::digest(description).iter().take(4).map(|byte| format!("{byte:02x}")).collect()
+    hex(&Sha256::digest(description)[..4])
 }
 
 pub(crate) async fn read(sql: &Sql) -> Result<BTreeSet<String>, Failure> {

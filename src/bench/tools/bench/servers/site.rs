@@ -7,7 +7,7 @@ use super::cost::{Clocks, Cost};
 use super::workload::Workload;
 use crate::bench::daemon::{Daemon, Installation, write_sections};
 use crate::bench::line::Line;
-use crate::bench::server::{conninfo, password, BenchServer, BenchSession, PUBLISHER_SETTINGS};
+use crate::bench::server::{BenchServer, BenchSession, PUBLISHER_SETTINGS, conninfo, password};
 use crate::bench::transfers::start_sources;
 use crate::bench::wait::{milliseconds_since, until_true};
 use futures::future::try_join_all;

@@ -16,11 +16,7 @@ pub(super) struct Installation<'a> {
 }
 
 impl<'a> Installation<'a> {
-    pub(super) fn init(
-        contest: &Contest,
-        pg_bin: &Path,
-        dir: &'a Path,
-    ) -> io::Result<Self> {
+    pub(super) fn init(contest: &Contest, pg_bin: &Path, dir: &'a Path) -> io::Result<Self> {
         let mut program = program()?;
         program.env("PGPASSWORD", crate::bench::server::password());
         let init = Init {

@@ -4,6 +4,7 @@
 //! for each copied row.
 
 use std::collections::BTreeMap;
+use untorn_core::pg_text::scalar::hex;
 use untorn_core::record::Column;
 
 /// The SQL for the physical location of the row `t`, which serves as its key.
@@ -11,9 +12,8 @@ pub(crate) const LOCATION: &str = "pg_catalog.tidsend(t.ctid)";
 
 /// Returns the SQL for a text as it is hashed: its length, and then its bytes.
 fn constant(text: &str) -> String {
-    let bytes = (text.len() as u64).to_le_bytes().into_iter().chain(text.bytes());
-    let hex = Vec::from_iter(bytes.map(|byte| format!("{byte:02x}"))).concat();
-    format!("'\\x{hex}'::bytea")
+    let length = (text.len() as u64).to_le_bytes();
+    format!("'\\x{}{}'::bytea", hex(&length), hex(text.as_bytes()))
 }
 
 /// Returns the expression for [`untorn_core::record::Key::of_content`]. The values are `v0`, `v1`
