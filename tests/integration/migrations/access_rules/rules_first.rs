@@ -101,7 +101,10 @@ async fn only_rows_with_readers_wait_for_their_own_source_until_a_promotion() {
     site.replica.until_rows(&arrived).await;
     until_followed(&site.daemon).await;
 
-    let arrived = site.commit_logged(0, fail_readings).await;
+    // A REVOKE would announce a migration, for whose definitions all rows wait.
+    let fail_silently = "UPDATE pg_proc SET proacl = '{}'
+        WHERE oid = 'has_column_privilege(text, text, text)'::regprocedure";
+    let arrived = site.commit_logged(0, fail_silently).await;
     site.until_trouble("access-exceeded").await;
     site.sources[0].kill();
     site.deliver(1, "SELECT").await;
