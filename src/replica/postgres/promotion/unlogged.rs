@@ -1,12 +1,11 @@
 //! Copies the rows of an unlogged table from the sources, for a promotion.
 
 use super::unsent::{Mode, Obstacle, Source};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_pg_client::{Failure, Sql, literal, quote};
 
-/// Returns the columns of the table $1 that can be written.
-const COLUMNS: &str = "SELECT attname::text AS name FROM pg_catalog.pg_attribute
-    WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped AND attgenerated = ''";
+/// The condition on `pg_attribute` for the columns that can be written.
+const IS_WRITABLE: &str = "attnum > 0 AND NOT attisdropped AND attgenerated = ''";
 
 const UNLOGGED: &str = "SELECT name FROM pg_catalog.unnest($1::text[]) AS name
     JOIN pg_catalog.pg_class ON oid = pg_catalog.to_regclass(name) AND relpersistence = 'u'";
@@ -20,9 +19,34 @@ pub(super) async fn among(
     Ok(rows.iter().map(|row| row.try_get("name")).collect::<Result<_, _>>()?)
 }
 
-async fn columns_of(sql: &mut Sql, table: &str) -> Result<BTreeSet<String>, Failure> {
-    let rows = sql.query(COLUMNS, &[&table]).await?;
+async fn columns_of(sql: &Sql, table: &str) -> Result<BTreeSet<String>, Failure> {
+    let query = format!(
+        "SELECT attname::text AS name FROM pg_catalog.pg_attribute
+         WHERE attrelid = $1::text::regclass AND {IS_WRITABLE}"
+    );
+    let rows = sql.query_cached(&query, &[&table]).await?;
     Ok(rows.iter().map(|row| row.try_get("name").map(quote)).collect::<Result<_, _>>()?)
+}
+
+/// The tables that have rows, each with its columns. All names are quoted.
+pub(super) type Filled = BTreeMap<String, BTreeSet<String>>;
+
+/// Examines these quoted tables in one round trip, because the application may be waiting.
+pub(super) async fn filled(sql: &Sql, tables: &[String]) -> Result<Filled, Failure> {
+    let query = |table: &String| {
+        let name = literal(table);
+        format!(
+            "SELECT {name}, attname FROM (SELECT FROM ONLY {table} LIMIT 1) AS first_row
+             LEFT JOIN pg_catalog.pg_attribute ON attrelid = {name}::regclass AND {IS_WRITABLE};"
+        )
+    };
+    let mut filled = Filled::new();
+    for row in sql.rows(&String::from_iter(tables.iter().map(query))).await? {
+        if let [Some(table), column] = &row[..] {
+            filled.entry(table.clone()).or_default().extend(column.as_deref().map(quote));
+        }
+    }
+    Ok(filled)
 }
 
 pub(super) struct Table<'a> {
@@ -57,23 +81,25 @@ impl Table<'_> {
 
         for &index in self.holders {
             let source = &mut sources[index];
-            if source.sql.text(&format!("SELECT true FROM ONLY {name} LIMIT 1")).await?.is_none() {
-                continue;
-            }
+            let columns = match &mut source.filled {
+                Some(all) => all.remove(name),
+                None => filled(&source.sql, &[name.to_owned()]).await?.remove(name),
+            };
+            let Some(columns) = columns else { continue };
             if let Some(refusal) = refusal {
                 return Err(Obstacle::Refused(refusal.to_owned()));
             }
             if mode == Mode::Copy {
-                transfer(source, replica, name).await?;
+                transfer(source, replica, name, &columns).await?;
             }
         }
         Ok(())
     }
 }
 
-async fn transfer(source: &mut Source<'_>, replica: &mut Sql, table: &str) -> Result<(), Failure> {
+async fn transfer(source: &mut Source<'_>, replica: &mut Sql, table: &str, columns: &BTreeSet<String>) -> Result<(), Failure> {
     // The replica lacks the excluded columns, and may have further ones.
-    let columns = &columns_of(&mut source.sql, table).await? & &columns_of(replica, table).await?;
+    let columns = columns & &columns_of(replica, table).await?;
     let mut list = Vec::from_iter(columns).join(", ");
     if !list.is_empty() {
         list = format!("({list})");

@@ -20,6 +20,8 @@ use untorn_schema::unreadable::{self, Cause, Marks};
 pub(super) struct Source<'a> {
     pub(super) data: &'a UnsentData,
     pub(super) sql: Sql,
+    /// `None` if one of the unlogged tables cannot be read, so that each must be tried by itself.
+    pub(super) filled: Option<unlogged::Filled>,
 }
 
 /// Whether the data is copied, or only examined for what would prevent that.
@@ -49,7 +51,10 @@ async fn connect<'a>(follower: &Follower, data: &'a UnsentData) -> Result<Source
     let target = follower.source_targets.iter().find(|target| target.name() == data.server);
     let target = target.ok_or_else(|| Failure::connection("its schema does not follow"))?;
     let settings = [QUALIFIED_NAMES, ("row_security", "off"), ("lock_timeout", LOCK_TIMEOUT)];
-    Ok(Source { data, sql: target.sql_with(&settings).await? })
+    let sql = target.sql_with(&settings).await?;
+    let tables = Vec::from_iter(data.unlogged_tables.iter().map(|table| quoted(table)));
+    let filled = unlogged::filled(&sql, &tables).await.ok();
+    Ok(Source { data, sql, filled })
 }
 
 impl Session<'_> {
