@@ -15,6 +15,7 @@ use crate::ledger::Ledger;
 use crate::migrate::is_transient;
 use crate::object::{Aspect, Id, Kind, Schema};
 use std::collections::{BTreeMap, BTreeSet};
+use tokio_postgres::error::SqlState;
 use tracing::warn;
 use untorn_pg_client::{Failure, Sql, quote};
 
@@ -112,7 +113,7 @@ impl Marks {
         let statements = statements.collect::<Result<Vec<&str>, _>>()?;
         match sql.attempt(&statements.join(";")).await? {
             Ok(()) => return Ok(()),
-            Err(failure) if is_transient(&failure) => return Err(failure),
+            Err(failure) if is_temporary(&failure) => return Err(failure),
             Err(_) => {}
         }
 
@@ -121,7 +122,7 @@ impl Marks {
             let table: &str = row.try_get("name")?;
             match sql.attempt(row.try_get("statement")?).await? {
                 Ok(()) => {}
-                Err(failure) if is_transient(&failure) => return Err(failure),
+                Err(failure) if is_temporary(&failure) => return Err(failure),
                 // untorn's role does not own the table, which the comparison of the schemas reports.
                 Err(Failure { message: cause, .. }) => {
                     warn!(parent: None, table, cause, "could not make a table unreadable");
@@ -130,6 +131,12 @@ impl Marks {
         }
         Ok(())
     }
+}
+
+/// Whether a mark that has failed can be created later, so that rows must wait for it. That is also
+/// the case if the server's lock table is full.
+fn is_temporary(failure: &Failure) -> bool {
+    is_transient(failure) || failure.code == SqlState::OUT_OF_MEMORY.code()
 }
 
 /// Marks the tables among these objects until the first cut, in the open transaction.
