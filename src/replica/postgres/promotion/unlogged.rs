@@ -97,7 +97,12 @@ impl Table<'_> {
     }
 }
 
-async fn transfer(source: &mut Source<'_>, replica: &mut Sql, table: &str, columns: &BTreeSet<String>) -> Result<(), Failure> {
+async fn transfer(
+    source: &mut Source<'_>,
+    replica: &mut Sql,
+    table: &str,
+    columns: &BTreeSet<String>,
+) -> Result<(), Failure> {
     // The replica lacks the excluded columns, and may have further ones.
     let columns = columns & &columns_of(replica, table).await?;
     let mut list = Vec::from_iter(columns).join(", ");
