@@ -227,8 +227,7 @@ async fn a_hidden_column_gets_new_partitions_and_its_name_with_a_promotion() {
     assert_absent(&site, "SELECT token FROM parent").await;
 
     site.sources[0].kill();
-    let promoted =
-        site.daemon.admin_command(&["promote", "--yes", "--accept-loss", "--accept-gaps"]);
+    let promoted = site.daemon.admin_command(&["promote", "--yes", "--accept-loss"]);
     assert!(promoted.status.success(), "{promoted:?}");
     assert!(format!("{promoted:?}").contains("orders loses values"), "{promoted:?}");
     drop(blocker);
