@@ -144,7 +144,9 @@ async fn nothing_else_that_reads_a_swapped_column_gives_a_wrong_result() {
     assert_eq!(site.replica.execute("SELECT count(*) FROM t WHERE x + 1 = 3").await, ["1"]);
 
     // A migration that names only the view must leave it suspended.
-    site.sources[1].execute("COMMENT ON VIEW checked IS 'noted'").await;
+    for source in &site.sources {
+        source.execute("COMMENT ON VIEW checked IS 'noted'").await;
+    }
     site.replica.until_rows("SELECT 1 WHERE obj_description('checked'::regclass) = 'noted'").await;
     assert_suspended(&site.replica, "TABLE checked").await;
 
