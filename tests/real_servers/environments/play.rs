@@ -288,6 +288,12 @@ impl Run {
             if problems.is_empty() {
                 unneeded_at = Instant::now();
             }
+            // The remedy would make the table logged again, which the history does not expect.
+            for problem in problems.iter().filter(|it| it["kind"] == "table-unpublished") {
+                if let Some(table) = problem["table"].as_str().filter(|it| it.ends_with(".cache")) {
+                    self.daemon.admin_command(&["skip", "--table", table]);
+                }
+            }
             let is_new = |problem: &&Value| {
                 remedy::is_actionable(problem) && !followed.contains(&problem["text"])
             };
