@@ -140,7 +140,7 @@ async fn init_refuses_a_source_with_unmanaged_tables() {
 
     let refusal = tokio::task::block_in_place(|| init().run(daemon.directory())).err().unwrap();
     let refusal = refusal.to_string();
-    assert!(refusal.contains("does not manage the tables notes, and"), "{refusal}");
+    assert!(refusal.contains("does not manage the tables public.notes, and"), "{refusal}");
     let remedy = refusal.split_once("or run: ").unwrap().1.split_once(';').unwrap().0;
     cluster.ddl(remedy).await;
     assert_eq!(run_init(&daemon, init()).errors, None);
