@@ -283,6 +283,9 @@ async fn an_administrator_who_is_no_superuser_uninstalls_after_a_promotion() {
     source
         .execute("SET ROLE admin; CREATE TABLE t (a serial); INSERT INTO t DEFAULT VALUES; CREATE EXTENSION citext")
         .await;
+    let definer = "SET ROLE admin; CREATE FUNCTION who() RETURNS text SECURITY DEFINER
+        RETURN (SELECT current_user || ' sees ' || count(*) FROM t)";
+    source.execute(definer).await;
     let url = |server: &Postgres, user| format!("{}&user={user}", server.url("postgres"));
     let before = dumps(&source, "postgres");
     let mut daemon = Daemon::new("");
@@ -334,6 +337,8 @@ async fn an_administrator_who_is_no_superuser_uninstalls_after_a_promotion() {
     assert_eq!(replica.execute(TRACES).await, NONE);
     let used = "SET ROLE admin; ALTER TABLE t ADD b citext; INSERT INTO t DEFAULT VALUES; SELECT count(DISTINCT a) FROM t";
     assert_eq!(replica.execute(used).await, ["2"]);
+    let owner = "SELECT who(), rolcanlogin FROM pg_roles WHERE rolname = 'replicated_owner'";
+    assert_eq!(replica.execute(owner).await, ["replicated_owner sees 2|f"]);
 
     uninstall(&config, &[&url(&source, "admin"), "--yes"], 0, "done");
     source.execute("ALTER ROLE admin SUPERUSER").await;

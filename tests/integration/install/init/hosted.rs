@@ -119,9 +119,6 @@ async fn replicates_between_two_servers_of(service: Service) {
         let traces = in_database(server, "shop", crate::install::uninstall::TRACES).await;
         assert!(traces.iter().all(|name| name.starts_with("untorn_as_")), "{traces:?}");
     }
-    let powers = "SELECT is_administrator(), rolname, rolcanlogin
-        FROM pg_proc JOIN pg_roles r ON r.oid = proowner WHERE proname = 'is_administrator'";
-    assert_eq!(in_database(&replica, "shop", powers).await, ["f|replicated_owner|f"]);
     let used = "SET ROLE admin; ALTER TABLE notes DROP more; INSERT INTO shop.users DEFAULT VALUES";
     in_database(&replica, "shop", used).await;
 }
