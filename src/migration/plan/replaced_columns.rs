@@ -6,8 +6,8 @@
 //! definition is right for the rows of both.
 //!
 //! Until the shards agree, such a view is [`crate::suspended`]. A materialized view, a generated
-//! column or a function is absent. Policies that differ already close their table (rule "fail
-//! closed").
+//! column or a function is absent. Policies that differ already close their table
+//! (rule "fail closed").
 
 use crate::catalog::SourceCatalogs;
 use crate::merge::{SourceSchemas, Variants};
