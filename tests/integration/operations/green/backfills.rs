@@ -172,7 +172,7 @@ async fn what_hides_or_stores_rows_by_the_column_waits_for_its_values() {
          CREATE POLICY also ON orders USING (hidden AND id < 0)",
     )
     .await;
-    until_true(site.replica(), "SELECT count(*) = 2 FROM pg_policy").await;
+    until_true(site.replica(), "SELECT true FROM pg_policy WHERE polname = 'also'").await;
     assert_absent(&site, "TABLE later").await;
     assert_fails(&site, "TABLE plain", "a new column lacks its values").await;
     assert_eq!(site.replica().execute(count).await, ["t"]);
