@@ -1,7 +1,7 @@
 //! The oracle: runs the same queries at the sources and at the replica, as a reader would. It takes
 //! the relations from the sources' catalogs, so it does not depend on the model of the history.
 
-use super::environment::{Bounds, Sources};
+use super::environment::{Bounds, Notes, Sources};
 use super::servers::{SOURCE_NAMES, Servers};
 use super::table::LABEL;
 use crate::twin::names::Names;
@@ -50,7 +50,7 @@ struct Relation {
     is_unlogged: bool,
 }
 
-async fn relations(source: &Client) -> Vec<Relation> {
+async fn relations(source: &Client, is_polled: bool) -> Vec<Relation> {
     let relation = |row: &tokio_postgres::Row| Relation {
         name: row.get("name"),
         is_table: row.get("is_table"),
@@ -61,7 +61,8 @@ async fn relations(source: &Client) -> Vec<Relation> {
         has_check: row.get("has_check"),
         is_unlogged: row.get("is_unlogged"),
     };
-    source.query(include_str!("relations.sql"), &[]).await.unwrap().iter().map(relation).collect()
+    let rows = source.query(include_str!("relations.sql"), &[&is_polled]).await.unwrap();
+    rows.iter().map(relation).collect()
 }
 
 async fn connect(server: &Postgres) -> Client {
@@ -131,7 +132,7 @@ impl Expected {
             let rows = compare::rows(&session, &query.replace('#', table)).await.unwrap();
             self.entry(query.replace('#', &names.at_replica(table)), Due::Eventually).rows = rows;
         }
-        for relation in relations(&session).await {
+        for relation in relations(&session, environment.notes != Notes::EventTriggers).await {
             // While the shards' bounds differ, only the parent says where a row belongs.
             let differs = environment.bounds == Bounds::Differing && !has_own_schema;
             if relation.is_partition && differs {
