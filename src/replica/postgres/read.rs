@@ -30,8 +30,10 @@ use untorn_api::tablet::{TabletError, TabletSnapshot, VersionedRow};
 use untorn_core::problem::{Kind, command};
 use untorn_core::record::{Cell, HybridTime, Key, LogPosition, Row, SourceTabletId, TableSchema};
 use untorn_pg_client::idle::IdleSession;
-use untorn_pg_client::{BY_KEYS, Sql, citus_version, copy_text, key_condition, quote, settings};
-use untorn_schema::unreadable::IS_REFRESH;
+use untorn_pg_client::{
+    BY_KEYS, Failure, Sql, citus_version, copy_text, key_condition, quote, settings,
+};
+use untorn_schema::unreadable::{self, IS_REFRESH};
 use untorn_store::limits::READ_WAIT_MS;
 
 /// The number of rows per page, which may be slightly exceeded.
@@ -328,7 +330,16 @@ impl ServerSnapshot {
     /// Returns the next rows, or none at the end. It uses COPY, because a `SQL_ASCII` database can
     /// contain arbitrary bytes.
     async fn next(&mut self) -> Result<Vec<VersionedRow>, TabletError> {
-        let failed = |failure| tablet_error(&failure, &self.label, &self.role);
+        let failed = |failure: Failure| {
+            // The message that the mark's function has raised is redacted, like any function's.
+            if failure.code == unreadable::CODE {
+                let table = &self.schema.name;
+                let message = format!("table {table} is not replicated completely");
+                let problem = self.label.problem(Kind::Other, message);
+                return TabletError::Refused(problem.with_remedy("query it there to see why"));
+            }
+            tablet_error(&failure, &self.label, &self.role)
+        };
         let copy = match &mut self.copy {
             Some(copy) => copy,
             none => {
