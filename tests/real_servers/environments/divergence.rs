@@ -44,7 +44,7 @@ fn add_unique_rule(writer: &mut Writer) {
     writer.run(rule);
 }
 
-/// The replica must keep the constraint, because every source enforces it.
+/// The replica must keep a table's constraint, because every source enforces it.
 fn validate_at_one_source(writer: &mut Writer) {
     let name = format!("rule_{}", writer.serial());
     let rules = [

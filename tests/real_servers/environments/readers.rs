@@ -14,9 +14,9 @@ use untorn_support::postgres::{Postgres, execute};
 const READERS: &str = "SELECT rolname FROM pg_roles \
     WHERE rolname ~ '^member_' AND has_table_privilege(oid, to_regclass('#'), 'SELECT')";
 
-/// The constraints in the schema of the table `#` that only one source has validated.
-const RULES: &str = "SELECT conname FROM pg_constraint JOIN pg_class c ON relnamespace = connamespace \
-    WHERE conname ~ '^rule_' AND c.oid = '#'::regclass";
+/// The constraints of the table `#` that only one source has validated.
+const RULES: &str =
+    "SELECT conname FROM pg_constraint WHERE conname ~ '^rule_' AND conrelid = '#'::regclass";
 
 /// When a query must have the same result at the replica.
 #[derive(Clone, Copy, PartialEq)]
