@@ -55,7 +55,7 @@ Environment variables may override the connection settings. Only untorn can chec
 {{- $only := list
       (list "replica" (list "history" "read_cache") (eq $kind "embedded") "embedded tablets; tablet servers use config.tablet")
       (list "replica" (list "parts_within") (ne (toString $source.kind) "cdc") "PostgreSQL sources")
-      (list "source" (list "gid_pattern" "independent_gids" "gids_reused_in_order" "discovery_interval" "include" "exclude" "rename" "copy_rate" "copy_parallel") (ne (toString $source.kind) "cdc") "PostgreSQL sources")
+      (list "source" (list "gid_pattern" "independent_gids" "gids_reused_in_order" "clock_skew" "discovery_interval" "include" "exclude" "rename" "copy_rate" "copy_parallel") (ne (toString $source.kind) "cdc") "PostgreSQL sources")
       (list "leader" (list "listen" "url") (eq $kind "grpc") "a replica on tablet servers")
       (list "log" (list "user" "tls") (has $log.kind (list "etcd" "object-store" "kafka")) "etcd, object-store and kafka")
       (list "log" (list "path") (has $log.kind (list "sled" "sqlite")) "sled and sqlite")

@@ -10,6 +10,6 @@ config:
   replica: { reject_writes: true }
 service: { leader: true }
 applier:
-  env: [{ name: UNTORN__SOURCE__DISCOVERY_INTERVAL, value: 1s }]
+  env: [{ name: UNTORN__SOURCE__CLOCK_SKEW, value: 1s }]
   extraVolumes: [{ name: scratch, emptyDir: {} }]
   extraVolumeMounts: [{ name: scratch, mountPath: /tmp }]

@@ -1,2 +1,2 @@
-# refused: at '/config/source/discovery_interval'
-config: { source: { discovery_interval: soon } }
+# refused: at '/config/source/clock_skew'
+config: { source: { clock_skew: soon } }

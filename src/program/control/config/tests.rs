@@ -137,7 +137,7 @@ fn all_errors_are_reported_together() {
         [source]
         kind = "postgres"
         gid_pattern = '^(.+)$'
-        discovery_interval = "soon"
+        clock_skew = "soon"
         poll = ["a", "nobody"]
         [[source.tablets]]
         name = "a"
@@ -192,8 +192,8 @@ fn all_errors_are_reported_together() {
         },
         "source.tablets[1].name: \"a\" is already used by source.tablets[0].name; use unique names",
         "source.gid_pattern: has no group named txn; use the form '^(?<txn>.+)$'",
-        "source.discovery_interval: \"soon\" is not a duration; use a number with ms, s, m, h or \
-         d, such as \"500ms\"",
+        "source.clock_skew: \"soon\" is not a duration; use a number with ms, s, m, h or d, such \
+         as \"500ms\"",
         "source.tablets[0].slot: \"Slot-A\" is not a valid slot name; use at most 63 characters \
          from a-z, 0-9 and _",
         "source.tablets[0].url: is a non-loopback address without TLS server verification; add \

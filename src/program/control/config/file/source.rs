@@ -32,6 +32,9 @@ sections! {
         /// Minimum time between two discovery rounds, which a two-phase transaction waits for
         #[key(requires = POSTGRES_SOURCE, otherwise = "2ms for each server", example = "10ms")]
         pub discovery_interval: Option<Duration>,
+        /// Has no effect, because untorn does not rely on the servers' clocks
+        #[key(requires = POSTGRES_SOURCE, otherwise = "none", example = "500ms")]
+        pub clock_skew: Option<Duration>,
         /// Published tables to replicate, as `schema.table` with `*` wildcards. Quote schema names
         /// containing dots: `"my.app".table`
         #[key(requires = POSTGRES_SOURCE, otherwise = "all", example = "public.*")]
