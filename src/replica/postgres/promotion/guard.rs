@@ -117,12 +117,18 @@ impl Functions {
         let action = if self.has_schema() {
             // The condition raises an error or is false, so this function is never called. A
             // promoted server parses the condition for each write, so keep it small. Role 0 is
-            // PUBLIC.
+            // PUBLIC. Where a dump was restored, any role may have created the schema, so its owner
+            // must be one that could put a trigger on the table anyway. That needs a query of its
+            // own, because merely planning a call can run code.
             format!(
                 "WHEN (pg_catalog.has_schema_privilege(
                     '0'::oid, pg_catalog.to_regnamespace('{SCHEMA}'), 'USAGE') IS TRUE
+                AND pg_catalog.query_to_xml(pg_catalog.concat(
+                    'SELECT FROM pg_catalog.pg_namespace WHERE nspname = ''{SCHEMA}'' \
+                     AND pg_catalog.has_table_privilege(nspowner, ', {0}::regclass::oid, \
+                     ', ''TRIGGER'')'), false, true, '')::text <> ''
                 AND pg_catalog.query_to_xml(
-                    pg_catalog.concat('SELECT FROM {SCHEMA}.reject(', {}::regclass::oid, ')'),
+                    pg_catalog.concat('SELECT FROM {SCHEMA}.reject(', {0}::regclass::oid, ')'),
                     false, false, '') IS NULL)
                 EXECUTE FUNCTION pg_catalog.suppress_redundant_updates_trigger()",
                 literal(table)

@@ -38,6 +38,13 @@ async fn only_the_replica_itself_rejects_writes() {
     let servers = RestoreServers::start([site.replica.programs().to_owned()].into()).await;
     let restored = servers.restore(&site.replica, Scope::Table("t")).await.unwrap();
     execute(&restored, WRITE).await;
+    // The table's writers must not run the code of another role that uses untorn's names.
+    let imitation = "REVOKE TRIGGER ON t FROM PUBLIC;
+        CREATE ROLE stranger; CREATE SCHEMA untorn_notes_guard AUTHORIZATION stranger;
+        GRANT USAGE ON SCHEMA untorn_notes_guard TO PUBLIC;
+        CREATE FUNCTION untorn_notes_guard.reject(oid) RETURNS void IMMUTABLE LANGUAGE plpgsql
+            AS 'BEGIN RAISE division_by_zero; END'";
+    execute(&restored, &format!("{imitation}; {WRITE}")).await;
     let restored = servers.restore(&site.replica, Scope::WithoutUntorn).await.unwrap();
     execute(&restored, WRITE).await;
     // The database may become a source with a way back, which has such a schema too.
