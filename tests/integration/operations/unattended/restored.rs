@@ -17,7 +17,7 @@ async fn assert_rejected(session: &Client) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_replica_itself_rejects_writes() {
-    let schema = "CREATE TABLE t (id int PRIMARY KEY); GRANT ALL ON t TO PUBLIC";
+    let schema = "CREATE TABLE t (id int PRIMARY KEY); GRANT SELECT, UPDATE ON t TO PUBLIC";
     let mut site = Site::start(1, schema).await;
     site.stop();
     let sections = site.daemon.sections();
@@ -38,9 +38,8 @@ async fn only_the_replica_itself_rejects_writes() {
     let servers = RestoreServers::start([site.replica.programs().to_owned()].into()).await;
     let restored = servers.restore(&site.replica, Scope::Table("t")).await.unwrap();
     execute(&restored, WRITE).await;
-    // The table's writers must not run the code of another role that uses untorn's names.
-    let imitation = "REVOKE TRIGGER ON t FROM PUBLIC;
-        CREATE ROLE stranger; CREATE SCHEMA untorn_notes_guard AUTHORIZATION stranger;
+    // The application may not create a trigger on the table, so its code must not run as one.
+    let imitation = "CREATE SCHEMA untorn_notes_guard;
         GRANT USAGE ON SCHEMA untorn_notes_guard TO PUBLIC;
         CREATE FUNCTION untorn_notes_guard.reject(oid) RETURNS void IMMUTABLE LANGUAGE plpgsql
             AS 'BEGIN RAISE division_by_zero; END'";
