@@ -731,10 +731,10 @@ pub mod tablet_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
-    use tonic::codegen::http::Uri;
     use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
     pub struct TabletServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -773,13 +773,14 @@ pub mod tablet_service_client {
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
             T: tonic::codegen::Service<
-                    http::Request<tonic::body::Body>,
-                    Response = http::Response<
-                        <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                    >,
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
                 >,
-            <T as tonic::codegen::Service<http::Request<tonic::body::Body>>>::Error:
-                Into<StdError> + std::marker::Send + std::marker::Sync,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
             TabletServiceClient::new(InterceptedService::new(inner, interceptor))
         }
@@ -818,13 +819,22 @@ pub mod tablet_service_client {
         pub async fn announce(
             &mut self,
             request: impl tonic::IntoRequest<super::AnnounceRequest>,
-        ) -> std::result::Result<tonic::Response<super::AnnounceResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::AnnounceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/Announce");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/Announce",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Announce"));
@@ -835,48 +845,72 @@ pub mod tablet_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::AnnouncePullerRequest>,
         ) -> std::result::Result<tonic::Response<super::StreamMark>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/untorn.tablet.v1.TabletService/AnnouncePuller",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "AnnouncePuller"));
+                .insert(
+                    GrpcMethod::new("untorn.tablet.v1.TabletService", "AnnouncePuller"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Stores provisional records. Returns once they are durable.
         pub async fn write_provisional(
             &mut self,
             request: impl tonic::IntoRequest<super::WriteProvisionalRequest>,
-        ) -> std::result::Result<tonic::Response<super::WriteProvisionalResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::WriteProvisionalResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
             let path = http::uri::PathAndQuery::from_static(
                 "/untorn.tablet.v1.TabletService/WriteProvisional",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "WriteProvisional"));
+                .insert(
+                    GrpcMethod::new("untorn.tablet.v1.TabletService", "WriteProvisional"),
+                );
             self.inner.unary(req, path, codec).await
         }
         /// Stages a chunk of a transaction that has not ended.
         pub async fn stage_chunk(
             &mut self,
             request: impl tonic::IntoRequest<super::StageChunkRequest>,
-        ) -> std::result::Result<tonic::Response<super::StageChunkResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::StageChunkResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/StageChunk");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/StageChunk",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "StageChunk"));
@@ -886,14 +920,22 @@ pub mod tablet_service_client {
         pub async fn drop_chunks(
             &mut self,
             request: impl tonic::IntoRequest<super::DropChunksRequest>,
-        ) -> std::result::Result<tonic::Response<super::DropChunksResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::DropChunksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/DropChunks");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/DropChunks",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "DropChunks"));
@@ -905,26 +947,43 @@ pub mod tablet_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::FillRequest>,
         ) -> std::result::Result<tonic::Response<super::FillResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/Fill");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/Fill",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Fill"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Fill"));
             self.inner.unary(req, path, codec).await
         }
         /// Stores rows of an initial copy.
         pub async fn copy_rows(
             &mut self,
             request: impl tonic::IntoRequest<super::CopyRowsRequest>,
-        ) -> std::result::Result<tonic::Response<super::CopyRowsResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::CopyRowsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/CopyRows");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/CopyRows",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "CopyRows"));
@@ -935,14 +994,21 @@ pub mod tablet_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyRequest>,
         ) -> std::result::Result<tonic::Response<super::Applied>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/Apply");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/Apply",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Apply"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Apply"));
             self.inner.unary(req, path, codec).await
         }
         /// Reads a page of rows. Waits until the tablet has received the decisions up to the read point.
@@ -950,13 +1016,21 @@ pub mod tablet_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ReadRequest>,
         ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/Read");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/Read",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Read"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Read"));
             self.inner.unary(req, path, codec).await
         }
         /// Makes everything applied so far durable.
@@ -964,27 +1038,42 @@ pub mod tablet_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::SyncRequest>,
         ) -> std::result::Result<tonic::Response<super::Applied>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/Sync");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/Sync",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Sync"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Sync"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn stats(
             &mut self,
             request: impl tonic::IntoRequest<super::StatsRequest>,
         ) -> std::result::Result<tonic::Response<super::StatsResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/Stats");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/Stats",
+            );
             let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Stats"));
+            req.extensions_mut()
+                .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Stats"));
             self.inner.unary(req, path, codec).await
         }
         /// Returns the transaction log that the tablet belongs to, and how much of it the tablet has
@@ -992,13 +1081,22 @@ pub mod tablet_service_client {
         pub async fn binding(
             &mut self,
             request: impl tonic::IntoRequest<super::BindingRequest>,
-        ) -> std::result::Result<tonic::Response<super::BindingResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::BindingResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/Binding");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/Binding",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "Binding"));
@@ -1008,14 +1106,22 @@ pub mod tablet_service_client {
         pub async fn store_local(
             &mut self,
             request: impl tonic::IntoRequest<super::StoreLocalRequest>,
-        ) -> std::result::Result<tonic::Response<super::StoreLocalResponse>, tonic::Status>
-        {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::StoreLocalResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/StoreLocal");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/StoreLocal",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "StoreLocal"));
@@ -1026,12 +1132,18 @@ pub mod tablet_service_client {
             &mut self,
             request: impl tonic::IntoRequest<super::ReadLocalRequest>,
         ) -> std::result::Result<tonic::Response<super::ReadResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/ReadLocal");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/ReadLocal",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "ReadLocal"));
@@ -1041,13 +1153,22 @@ pub mod tablet_service_client {
         pub async fn trim_local(
             &mut self,
             request: impl tonic::IntoRequest<super::TrimLocalRequest>,
-        ) -> std::result::Result<tonic::Response<super::TrimLocalResponse>, tonic::Status> {
-            self.inner.ready().await.map_err(|e| {
-                tonic::Status::unknown(format!("Service was not ready: {}", e.into()))
-            })?;
+        ) -> std::result::Result<
+            tonic::Response<super::TrimLocalResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
             let codec = tonic_prost::ProstCodec::default();
-            let path =
-                http::uri::PathAndQuery::from_static("/untorn.tablet.v1.TabletService/TrimLocal");
+            let path = http::uri::PathAndQuery::from_static(
+                "/untorn.tablet.v1.TabletService/TrimLocal",
+            );
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("untorn.tablet.v1.TabletService", "TrimLocal"));
@@ -1063,7 +1184,7 @@ pub mod tablet_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
-        clippy::double_must_use
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with TabletServiceServer.
@@ -1073,7 +1194,10 @@ pub mod tablet_service_server {
         async fn announce(
             &self,
             request: tonic::Request<super::AnnounceRequest>,
-        ) -> std::result::Result<tonic::Response<super::AnnounceResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::AnnounceResponse>,
+            tonic::Status,
+        >;
         /// Announces the epoch of a stream's new puller. Returns the stream's watermark.
         async fn announce_puller(
             &self,
@@ -1083,17 +1207,26 @@ pub mod tablet_service_server {
         async fn write_provisional(
             &self,
             request: tonic::Request<super::WriteProvisionalRequest>,
-        ) -> std::result::Result<tonic::Response<super::WriteProvisionalResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::WriteProvisionalResponse>,
+            tonic::Status,
+        >;
         /// Stages a chunk of a transaction that has not ended.
         async fn stage_chunk(
             &self,
             request: tonic::Request<super::StageChunkRequest>,
-        ) -> std::result::Result<tonic::Response<super::StageChunkResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::StageChunkResponse>,
+            tonic::Status,
+        >;
         /// Discards staged chunks that no branch will adopt.
         async fn drop_chunks(
             &self,
             request: tonic::Request<super::DropChunksRequest>,
-        ) -> std::result::Result<tonic::Response<super::DropChunksResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::DropChunksResponse>,
+            tonic::Status,
+        >;
         /// Returns the row with its unchanged columns filled in from the latest earlier write of its old
         /// key.
         async fn fill(
@@ -1104,7 +1237,10 @@ pub mod tablet_service_server {
         async fn copy_rows(
             &self,
             request: tonic::Request<super::CopyRowsRequest>,
-        ) -> std::result::Result<tonic::Response<super::CopyRowsResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::CopyRowsResponse>,
+            tonic::Status,
+        >;
         /// Applies decisions.
         async fn apply(
             &self,
@@ -1134,7 +1270,10 @@ pub mod tablet_service_server {
         async fn store_local(
             &self,
             request: tonic::Request<super::StoreLocalRequest>,
-        ) -> std::result::Result<tonic::Response<super::StoreLocalResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::StoreLocalResponse>,
+            tonic::Status,
+        >;
         /// Reads a local table. Waits until the tablet has received the decisions up to the position.
         async fn read_local(
             &self,
@@ -1144,7 +1283,10 @@ pub mod tablet_service_server {
         async fn trim_local(
             &self,
             request: tonic::Request<super::TrimLocalRequest>,
-        ) -> std::result::Result<tonic::Response<super::TrimLocalResponse>, tonic::Status>;
+        ) -> std::result::Result<
+            tonic::Response<super::TrimLocalResponse>,
+            tonic::Status,
+        >;
     }
     #[derive(Debug)]
     pub struct TabletServiceServer<T> {
@@ -1167,7 +1309,10 @@ pub mod tablet_service_server {
                 max_encoding_message_size: None,
             }
         }
-        pub fn with_interceptor<F>(inner: T, interceptor: F) -> InterceptedService<Self, F>
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
         where
             F: tonic::service::Interceptor,
         {
@@ -1222,9 +1367,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/Announce" => {
                     #[allow(non_camel_case_types)]
                     struct AnnounceSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::AnnounceRequest> for AnnounceSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::AnnounceRequest>
+                    for AnnounceSvc<T> {
                         type Response = super::AnnounceResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AnnounceRequest>,
@@ -1261,11 +1412,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/AnnouncePuller" => {
                     #[allow(non_camel_case_types)]
                     struct AnnouncePullerSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::AnnouncePullerRequest>
-                        for AnnouncePullerSvc<T>
-                    {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::AnnouncePullerRequest>
+                    for AnnouncePullerSvc<T> {
                         type Response = super::StreamMark;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::AnnouncePullerRequest>,
@@ -1302,19 +1457,23 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/WriteProvisional" => {
                     #[allow(non_camel_case_types)]
                     struct WriteProvisionalSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService>
-                        tonic::server::UnaryService<super::WriteProvisionalRequest>
-                        for WriteProvisionalSvc<T>
-                    {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::WriteProvisionalRequest>
+                    for WriteProvisionalSvc<T> {
                         type Response = super::WriteProvisionalResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::WriteProvisionalRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as TabletService>::write_provisional(&inner, request).await
+                                <T as TabletService>::write_provisional(&inner, request)
+                                    .await
                             };
                             Box::pin(fut)
                         }
@@ -1344,9 +1503,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/StageChunk" => {
                     #[allow(non_camel_case_types)]
                     struct StageChunkSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::StageChunkRequest> for StageChunkSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::StageChunkRequest>
+                    for StageChunkSvc<T> {
                         type Response = super::StageChunkResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::StageChunkRequest>,
@@ -1383,9 +1548,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/DropChunks" => {
                     #[allow(non_camel_case_types)]
                     struct DropChunksSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::DropChunksRequest> for DropChunksSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::DropChunksRequest>
+                    for DropChunksSvc<T> {
                         type Response = super::DropChunksResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::DropChunksRequest>,
@@ -1422,16 +1593,22 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/Fill" => {
                     #[allow(non_camel_case_types)]
                     struct FillSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::FillRequest> for FillSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::FillRequest> for FillSvc<T> {
                         type Response = super::FillResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::FillRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as TabletService>::fill(&inner, request).await };
+                            let fut = async move {
+                                <T as TabletService>::fill(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1460,9 +1637,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/CopyRows" => {
                     #[allow(non_camel_case_types)]
                     struct CopyRowsSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::CopyRowsRequest> for CopyRowsSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::CopyRowsRequest>
+                    for CopyRowsSvc<T> {
                         type Response = super::CopyRowsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::CopyRowsRequest>,
@@ -1499,16 +1682,22 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/Apply" => {
                     #[allow(non_camel_case_types)]
                     struct ApplySvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::ApplyRequest> for ApplySvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::ApplyRequest> for ApplySvc<T> {
                         type Response = super::Applied;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ApplyRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as TabletService>::apply(&inner, request).await };
+                            let fut = async move {
+                                <T as TabletService>::apply(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1537,16 +1726,22 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/Read" => {
                     #[allow(non_camel_case_types)]
                     struct ReadSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::ReadRequest> for ReadSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::ReadRequest> for ReadSvc<T> {
                         type Response = super::ReadResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ReadRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as TabletService>::read(&inner, request).await };
+                            let fut = async move {
+                                <T as TabletService>::read(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1575,16 +1770,22 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/Sync" => {
                     #[allow(non_camel_case_types)]
                     struct SyncSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::SyncRequest> for SyncSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::SyncRequest> for SyncSvc<T> {
                         type Response = super::Applied;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::SyncRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as TabletService>::sync(&inner, request).await };
+                            let fut = async move {
+                                <T as TabletService>::sync(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1613,16 +1814,22 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/Stats" => {
                     #[allow(non_camel_case_types)]
                     struct StatsSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::StatsRequest> for StatsSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::StatsRequest> for StatsSvc<T> {
                         type Response = super::StatsResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::StatsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as TabletService>::stats(&inner, request).await };
+                            let fut = async move {
+                                <T as TabletService>::stats(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1651,16 +1858,23 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/Binding" => {
                     #[allow(non_camel_case_types)]
                     struct BindingSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::BindingRequest> for BindingSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::BindingRequest>
+                    for BindingSvc<T> {
                         type Response = super::BindingResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::BindingRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
-                            let fut =
-                                async move { <T as TabletService>::binding(&inner, request).await };
+                            let fut = async move {
+                                <T as TabletService>::binding(&inner, request).await
+                            };
                             Box::pin(fut)
                         }
                     }
@@ -1689,9 +1903,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/StoreLocal" => {
                     #[allow(non_camel_case_types)]
                     struct StoreLocalSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::StoreLocalRequest> for StoreLocalSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::StoreLocalRequest>
+                    for StoreLocalSvc<T> {
                         type Response = super::StoreLocalResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::StoreLocalRequest>,
@@ -1728,9 +1948,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/ReadLocal" => {
                     #[allow(non_camel_case_types)]
                     struct ReadLocalSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::ReadLocalRequest> for ReadLocalSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::ReadLocalRequest>
+                    for ReadLocalSvc<T> {
                         type Response = super::ReadResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::ReadLocalRequest>,
@@ -1767,9 +1993,15 @@ pub mod tablet_service_server {
                 "/untorn.tablet.v1.TabletService/TrimLocal" => {
                     #[allow(non_camel_case_types)]
                     struct TrimLocalSvc<T: TabletService>(pub Arc<T>);
-                    impl<T: TabletService> tonic::server::UnaryService<super::TrimLocalRequest> for TrimLocalSvc<T> {
+                    impl<
+                        T: TabletService,
+                    > tonic::server::UnaryService<super::TrimLocalRequest>
+                    for TrimLocalSvc<T> {
                         type Response = super::TrimLocalResponse;
-                        type Future = BoxFuture<tonic::Response<Self::Response>, tonic::Status>;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
                         fn call(
                             &mut self,
                             request: tonic::Request<super::TrimLocalRequest>,
@@ -1803,16 +2035,25 @@ pub mod tablet_service_server {
                     };
                     Box::pin(fut)
                 }
-                _ => Box::pin(async move {
-                    let mut response = http::Response::new(tonic::body::Body::default());
-                    let headers = response.headers_mut();
-                    headers.insert(
-                        tonic::Status::GRPC_STATUS,
-                        (tonic::Code::Unimplemented as i32).into(),
-                    );
-                    headers.insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-                    Ok(response)
-                }),
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
             }
         }
     }
