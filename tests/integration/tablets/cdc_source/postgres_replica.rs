@@ -327,7 +327,11 @@ async fn a_table_shares_its_name_with_no_other() {
     let phrase = "would be the same at the replica";
     daemon.until_status(phrase, |status| status.to_string().contains(phrase)).await;
     site.until_table(&start, "(1,1)").await;
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_table_in_untorn_s_schema_stops_the_stream() {
+    let mut site = Site::start("", "a", "").await;
     site.world.store("define untorn.progress 1 id:int4:key");
     site.until_stopped("a schema that untorn uses").await;
 }
