@@ -139,7 +139,8 @@ fn is_temporary(failure: &Failure) -> bool {
     is_transient(failure) || failure.code == SqlState::OUT_OF_MEMORY.code()
 }
 
-/// Marks the tables among these objects until the first cut, in the open transaction.
+/// Marks the tables among one batch of objects until the first cut, in the open transaction. That
+/// has created the tables, so their marks need no further room in the lock table.
 pub(crate) async fn mark_uncopied(
     sql: &mut Sql,
     replica: &Catalog,
@@ -156,13 +157,24 @@ pub(crate) async fn mark_uncopied(
     marks.set(sql, Cause::Uncopied, &tables).await
 }
 
-/// Drops some of the marks that the first cut makes ineffective. Returns whether any are left.
-pub async fn drop_uncopied(sql: &mut Sql) -> Result<bool, Failure> {
-    let marks = Marks::load(sql).await?;
-    let left: BTreeSet<_> =
-        marks.tables(Cause::Uncopied).into_iter().skip(DROPPED_AT_ONCE).collect();
-    marks.set(sql, Cause::Uncopied, &left).await?;
-    Ok(!left.is_empty())
+/// The qualified names of a server's marks that the first cut makes ineffective.
+pub struct UncopiedMarks(Vec<String>);
+
+impl UncopiedMarks {
+    pub async fn load(sql: &Sql) -> Result<Self, Failure> {
+        let marks = Marks::load(sql).await?;
+        let names = marks.of(Cause::Uncopied).map(|mark| format!("untorn.{}", quote(&mark.name)));
+        Ok(Self(names.collect()))
+    }
+
+    /// Drops as many as one transaction can lock. Returns whether any are left.
+    pub async fn drop_some(&mut self, sql: &mut Sql) -> Result<bool, Failure> {
+        let batch = self.0.split_off(self.0.len().saturating_sub(DROPPED_AT_ONCE));
+        if !batch.is_empty() {
+            sql.text(&format!("DROP STATISTICS IF EXISTS {}", batch.join(", "))).await?;
+        }
+        Ok(!self.0.is_empty())
+    }
 }
 
 /// Makes all tables readable, for a promotion.

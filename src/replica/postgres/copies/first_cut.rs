@@ -32,7 +32,7 @@ use crate::tables::policy::{CURRENT_VERSION, Incoming, LookupPolicy, MissingPoli
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use untorn_core::record::{LogPosition, TableId, TableSchema, table_name};
-use untorn_schema::unreadable::drop_uncopied;
+use untorn_schema::unreadable::UncopiedMarks;
 use untorn_store::staging::Staging;
 
 /// The plan for the transaction that makes the first rows visible.
@@ -247,17 +247,17 @@ impl CutWriter {
         if let Some(follower) = &self.follower {
             Box::pin(follower.guard_rows(session)).await?;
         }
-        let mut has_marks = false;
+        let mut remaining = Vec::new();
         for server in session.iter_mut() {
-            has_marks |= drop_uncopied(&mut server.sql).await?;
+            let mut marks = UncopiedMarks::load(&server.sql).await?;
+            marks.drop_some(&mut server.sql).await?;
+            remaining.push(marks);
         }
         session.commit(&cut.owner, cut.to).await?;
 
-        if has_marks {
-            for server in session.iter_mut() {
-                // The cut stands, and a mark that an error leaves behind has no effect any more.
-                while drop_uncopied(&mut server.sql).await.unwrap_or(false) {}
-            }
+        for (server, mut marks) in session.iter_mut().zip(remaining) {
+            // The cut stands, and a mark that an error leaves behind has no effect any more.
+            while marks.drop_some(&mut server.sql).await.unwrap_or(false) {}
         }
         Ok(())
     }
