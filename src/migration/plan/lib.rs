@@ -102,6 +102,7 @@ pub use names::{BoundColumn, OtherNames};
 pub use object::Schema;
 pub use outline::{Outline, Runner};
 
+pub use replaced_columns::DifferingReaders;
 pub use scope::{Baseline, Extent, SchemaInputs, affected_names};
 pub use selection::Selection;
 pub use source_schema::{Effect, Past, SourceSchema};

@@ -9,12 +9,13 @@
 //! column or a function is absent. Policies that differ already close their table
 //! (rule "fail closed").
 
-use crate::catalog::SourceCatalogs;
+use crate::catalog::{Catalog, SourceCatalogs};
 use crate::merge::{SourceSchemas, Variants};
 use crate::object::{Id, Kind, Object, Schema};
 use crate::suspended::{is_suspended, suspended};
 use crate::tokens::{pieces, tokens};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 /// What a suspended view's readers are told.
 pub(crate) const SUSPENDED: &str =
@@ -116,9 +117,31 @@ pub(crate) fn choose(
     Some(answerable.map_or(first, |version| version.object).clone())
 }
 
+/// Remembers the result of `differing_readers` for the last catalogs, because every scope needs it.
+#[derive(Default)]
+pub struct DifferingReaders(Mutex<Remembered>);
+
+#[derive(Default)]
+struct Remembered {
+    /// These keep the catalogs' addresses from being reused, without keeping their contents.
+    catalogs: Vec<Weak<Catalog>>,
+    sets: Arc<[BTreeSet<String>]>,
+}
+
+impl DifferingReaders {
+    pub(crate) fn of(&self, catalogs: &SourceCatalogs) -> Arc<[BTreeSet<String>]> {
+        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.catalogs.iter().map(Weak::as_ptr).ne(catalogs.values().map(Arc::as_ptr)) {
+            last.sets = differing_readers(catalogs).into();
+            last.catalogs = catalogs.values().map(Arc::downgrade).collect();
+        }
+        Arc::clone(&last.sets)
+    }
+}
+
 /// Returns the views and functions on which the sources disagree, each together with the tables
 /// that it names. [`choose`] needs their columns, so a migration must look at all or none of a set.
-pub(crate) fn differing_readers(catalogs: &SourceCatalogs) -> Vec<BTreeSet<String>> {
+fn differing_readers(catalogs: &SourceCatalogs) -> Vec<BTreeSet<String>> {
     if catalogs.len() < 2 {
         return Vec::new();
     }
@@ -149,7 +172,6 @@ pub(crate) fn differing_readers(catalogs: &SourceCatalogs) -> Vec<BTreeSet<Strin
 mod tests {
     use super::*;
     use crate::merge::variants;
-    use std::sync::Arc;
 
     /// Returns a server whose table has these columns, and whose view has this select list. `-`
     /// stands for a dropped column.

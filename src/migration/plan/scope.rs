@@ -16,7 +16,7 @@ use crate::merge::SourceSchemas;
 use crate::names::{Bound, OtherNames, bind};
 use crate::object::{Aspect, Facts, Id, Kind, Schema};
 use crate::partitions::mirrors;
-use crate::replaced_columns::differing_readers;
+use crate::replaced_columns::DifferingReaders;
 use crate::roles::RoleState;
 use crate::selection::Selection;
 use crate::steps::Build;
@@ -29,6 +29,8 @@ use std::sync::Arc;
 #[derive(Clone, Default)]
 pub struct SchemaInputs {
     pub catalogs: SourceCatalogs,
+    /// A cache, which inputs with any catalogs may share.
+    pub differing_readers: Arc<DifferingReaders>,
     pub selection: Arc<Selection>,
     pub published: Arc<Published>,
     /// What the publications leave out, for a caller that has no `published`.
@@ -284,7 +286,7 @@ fn with_related(
     replica: &Catalog,
 ) -> BTreeSet<String> {
     names.extend(users_of_types(replica, &names));
-    let readers = differing_readers(&sources.catalogs);
+    let readers = sources.differing_readers.of(&sources.catalogs);
     // A table brings its other names and its parents, which may in turn have more of both.
     loop {
         let tenants = union.map(|union| union.relatives(&names)).unwrap_or_default();

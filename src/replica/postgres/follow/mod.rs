@@ -104,8 +104,8 @@ use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::{Failure, Target, quote};
 use untorn_schema::roles::Roles;
 use untorn_schema::{
-    Baseline, Catalog, Extent, OtherNames, Outcome, Published, SchemaInputs, SourceCatalogs, Stage,
-    Watch, migrate,
+    Baseline, Catalog, DifferingReaders, Extent, OtherNames, Outcome, Published, SchemaInputs,
+    SourceCatalogs, Stage, Watch, migrate,
 };
 use untorn_store::staging::Staging;
 
@@ -125,6 +125,7 @@ pub(crate) struct Follower {
     keeps_constraints: bool,
     /// Whether a new table rejects other clients' writes.
     guards_tables: bool,
+    differing_readers: Arc<DifferingReaders>,
     readiness: Mutex<readiness::Readiness>,
     readiness_read_at: Mutex<readiness::ReadAt>,
     /// The readers of the sources' catalogs, in the order of `source_targets`. Each has its own
@@ -287,6 +288,7 @@ impl Follower {
             own_consumers: options.own_consumers.clone(),
             keeps_constraints: options.was_primary && sources.len() > 1,
             guards_tables: options.missing.guards_tables,
+            differing_readers: Arc::default(),
             readiness: Mutex::default(),
             readiness_read_at: Mutex::default(),
             migration_locks: LockWait::new(targets.clone(), cancel_after),
@@ -366,6 +368,7 @@ impl Follower {
         let schema = server.schema.lock();
         let sources = SchemaInputs {
             catalogs: catalogs.clone(),
+            differing_readers: Arc::clone(&self.differing_readers),
             published: Arc::clone(&state.published),
             other_names: Arc::clone(&state.other_names),
             roles: Arc::clone(&schema.roles),
