@@ -101,7 +101,7 @@ fn check_complete(coordinator: &Coordinator, table: String, at: ReadPoint) -> Re
     if let Some(stream) = state.unreadable(&table, position) {
         return Err(NotReady::Copying { stream: state.stream_name(stream).to_owned(), table });
     }
-    let has_kept_rows = state.parts.removals.servers_with_rows(&table).next().is_some();
+    let has_kept_rows = state.parts.removals.has_kept_rows(&table);
     if !has_kept_rows && state.is_dropped(&table, position, time) {
         return Err(NotReady::Incomplete(format!(
             "table {table} was dropped or renamed at the source, or is no longer replicated"

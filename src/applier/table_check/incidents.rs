@@ -201,9 +201,8 @@ impl TableChecker {
             return self.review_dropped(server, open).await;
         }
         let name = table.clone();
-        let has_kept_rows = self.query(move |coordinator, _| {
-            coordinator.state().parts.removals.servers_with_rows(&name).next().is_some()
-        });
+        let has_kept_rows = self
+            .query(move |coordinator, _| coordinator.state().parts.removals.has_kept_rows(&name));
         // A removed server's rows may exist nowhere else (rule "named loss").
         if has_kept_rows.await? {
             return Ok(Review::Closed);

@@ -96,7 +96,7 @@ impl Coordinator {
         let state = self.state();
         // That copy would also delete the rows of a removed server, which needs an operator.
         !state.parts.removals.has_source_column
-            && state.parts.removals.servers_with_rows(table).next().is_none()
+            && !state.parts.removals.has_kept_rows(table)
             && parts(state, table).any(|(_, copy)| copy.visible_at > LogPosition(0))
     }
 

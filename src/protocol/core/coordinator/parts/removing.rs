@@ -52,7 +52,7 @@ impl Coordinator {
 
     /// Gives up the rows of removed servers in a table, so that a copy may delete them.
     pub fn handle_may_delete(&mut self, now: HybridTime, table: &str) {
-        if self.state().parts.removals.servers_with_rows(table).next().is_some() {
+        if self.state().parts.removals.has_kept_rows(table) {
             self.log.add(now, Item::Removal(RemovalItem::MayDelete { table: table.to_owned() }));
         }
     }

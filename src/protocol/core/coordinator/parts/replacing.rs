@@ -105,7 +105,7 @@ impl<'a> ReplacementRules<'a> {
     /// not given up, or that may still be written to.
     pub(super) fn would_delete_kept_rows(&self, table: &str) -> bool {
         let removals = &self.state.parts.removals;
-        let is_kept = removals.servers_with_rows(table).next().is_some()
+        let is_kept = removals.has_kept_rows(table)
             || removals
                 .leaving
                 .keys()

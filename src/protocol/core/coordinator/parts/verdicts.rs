@@ -44,7 +44,7 @@ impl Surroundings for State {
             let incident = self.parts.incidents.tables.get(&(record.stream, table.to_owned()));
             incident.is_some_and(|incident| incident.is_open)
         });
-        has_incident || self.parts.removals.servers_with_rows(table).next().is_some()
+        has_incident || self.parts.removals.has_kept_rows(table)
     }
 }
 

@@ -49,6 +49,12 @@ impl Removals {
         }
     }
 
+    /// Whether a removed server has rows in a table.
+    #[must_use]
+    pub fn has_kept_rows(&self, table: &str) -> bool {
+        self.servers_with_rows(table).next().is_some()
+    }
+
     /// Returns the removed servers that have rows in a table.
     pub fn servers_with_rows(&self, table: &str) -> impl Iterator<Item = &str> {
         let rows = self.kept_rows.range((table.to_owned(), String::new())..);
