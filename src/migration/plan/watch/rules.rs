@@ -138,7 +138,8 @@ impl Watch {
         let catalog = if row.try_get("has_notes")? { None } else { Some(self.read().await?) };
         let effort = began_at.elapsed().saturating_sub(round_trip * CATALOG_ROUND_TRIPS);
         let covers = self.rules.horizon.advance(progress);
-        let (wal_end, next_xid) = (progress.wal_end, progress.next_xid as u32);
+        let wal_end = progress.wal_end;
+        let next_xid = progress.next_xid as u32;
         Ok(RulesReading { covers, wal_end, snapshot, next_xid, changing_process, catalog, effort })
     }
 

@@ -145,7 +145,8 @@ impl Functions {
     /// Returns those of these tables that lack the trigger: first the ones on which the role may
     /// create it, and then the others.
     async fn unguarded(&self, sql: &mut Sql, oids: &[u32]) -> Result<[Vec<String>; 2], Failure> {
-        let (mut allowed, mut denied) = (Vec::new(), Vec::new());
+        let mut allowed = Vec::new();
+        let mut denied = Vec::new();
         for row in sql.query(UNGUARDED, &[&oids, &self.has_schema()]).await? {
             let list = if row.try_get("is_allowed")? { &mut allowed } else { &mut denied };
             list.push(row.try_get("name")?);
