@@ -251,8 +251,6 @@ pub const STATEMENTS_PER_TABLE: usize = 8;
 /// The default and the maximum of `replica.prefetch_sessions`.
 pub const PREFETCH_SESSIONS: usize = 32;
 pub const PREFETCH_SESSIONS_MAX: usize = 256;
-/// The limit at a Citus coordinator, where each session connects to every worker.
-pub const PREFETCH_SESSIONS_PER_CITUS: usize = 16;
 /// The prepared statements of such a session. Planning one takes about as long as reading a page.
 pub const PREFETCH_STATEMENTS: usize = 256;
 /// The pages of `shared_buffers` for each row that is prefetched. A row needs up to four, which the
@@ -285,7 +283,6 @@ pub const SLICE_ROWS_ON_DISK: u64 = 256;
 /// disk. In memory, a row takes a fifth of that time.
 pub const SLOW_SLICE: Duration = Duration::from_millis(5);
 pub const SLOW_ROW: Duration = Duration::from_micros(100);
-pub const SLOW_CITUS_ROW: Duration = Duration::from_micros(400);
 /// Fewer rows than this gain little from prefetching, and are not observed.
 pub const SLOW_SLICE_ROWS_MIN: u64 = 8;
 /// How often the writers' waits are sampled for one measurement, and at which interval.

@@ -263,9 +263,6 @@ impl Lookup {
         table: &TableIndexes,
     ) -> Option<(String, Vec<&(dyn ToSql + Sync)>)> {
         let info = self.info();
-        if info.has_citus {
-            return self.citus_statement();
-        }
         let is_needed = |index: &usize| {
             let name = &info.schema.columns[*index].name;
             info.key.contains(index)
@@ -277,28 +274,5 @@ impl Lookup {
         let reads = Query { info, table, values: &given.columns }.reads(self.action)?;
         let sql = format!("SELECT pg_catalog.count({reads}) FROM {}", given.table_expression(info));
         Some((sql, parameters(&self.rows, needed())))
-    }
-
-    /// Citus cannot run correlated subqueries on given rows, so only the keys are looked up.
-    fn citus_statement(&self) -> Option<(String, Vec<&(dyn ToSql + Sync)>)> {
-        let info = self.info();
-        let key = || info.key.iter().copied();
-        let is_among = |(array, index): (&String, usize)| {
-            let column = &info.columns[index];
-            format!("{} = ANY ({array}::{}[])", column.name, column.type_name)
-        };
-        let arrays = unnested(&self.rows, key()).arrays;
-        let conditions = Vec::from_iter(arrays.iter().zip(key()).map(is_among));
-
-        // Counting a column outside the key reads the rows, and not only the index.
-        let first_key = key().next()?;
-        let other = (0..info.columns.len()).find(|index| !info.key.contains(index));
-        let sql = format!(
-            "SELECT pg_catalog.count({}) FROM {} WHERE {}",
-            info.columns[other.unwrap_or(first_key)].name,
-            info.quoted,
-            conditions.join(" AND ")
-        );
-        Some((sql, parameters(&self.rows, key())))
     }
 }

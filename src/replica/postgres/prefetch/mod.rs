@@ -7,7 +7,7 @@
 //!
 //! [`monitor`] finds out whether the writers wait for the disk. [`pool`] has the sessions, and
 //! [`lookup`] their statements. A writer never waits for any of them, so their failures only cost
-//! time.
+//! time. Citus cannot run those statements on distributed tables, so nothing is measured there.
 
 mod lookup;
 mod monitor;
@@ -15,7 +15,7 @@ mod pool;
 
 use crate::limits::{
     LOOKUP_ROWS_MAX, LOOKUPS_PER_DISTANCE, PREFETCH_PAGES_PER_ROW, PREFETCH_ROWS, SLICE_ROWS_MIN,
-    SLICE_ROWS_ON_DISK, SLICE_TIME, SLOW_CITUS_ROW, SLOW_ROW, SLOW_SLICE, SLOW_SLICE_ROWS_MIN,
+    SLICE_ROWS_ON_DISK, SLICE_TIME, SLOW_ROW, SLOW_SLICE, SLOW_SLICE_ROWS_MIN,
 };
 use crate::rows::changes::Changes;
 use crate::rows::slices::Slicer;
@@ -206,24 +206,21 @@ impl Stopwatch<'_> {
         }
         let _writer = monitor.add_writer(backends);
         if self.lookups.is_some() {
-            // A coordinator of Citus always waits for its workers, so only the time of a slice that
-            // is not prefetched can show that their disks are still slow.
-            if !self.has_citus {
-                monitor.measure(false);
-            }
+            monitor.measure();
             *slice_rows.lock() = SLICE_ROWS_MIN;
             return write.await;
         }
 
         // Only a slice that is suspiciously slow is worth asking the server about.
         let started_at = Instant::now();
-        let row_time = if self.has_citus { SLOW_CITUS_ROW } else { SLOW_ROW };
-        let patience = SLOW_SLICE + row_time.mul_f64(self.rows as f64);
+        let patience = SLOW_SLICE + SLOW_ROW.mul_f64(self.rows as f64);
         let mut write = pin!(write);
         let result = match tokio::time::timeout(patience, &mut write).await {
             Ok(result) => result,
             Err(_) => {
-                monitor.measure(self.has_citus);
+                if !self.has_citus {
+                    monitor.measure();
+                }
                 write.await
             }
         };

@@ -16,13 +16,11 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 use untorn_pg_client::{Failure, Sql};
 
-/// Returns a row if one of the backends `$1`, or a session named `$2`, waits for a page. The
-/// coordinator of Citus (`$3`) shows only that it waits for a worker.
+/// Returns a row if one of the backends `$1`, or a session named `$2`, waits for a page.
 const IS_WAITING: &str = "
     SELECT FROM pg_catalog.pg_stat_get_activity(NULL)
     WHERE (pid = ANY ($1) OR application_name = $2)
-      AND (wait_event IN ('DataFileRead', 'AioIoCompletion', 'BufferIO', 'BufferIo')
-           OR $3 AND wait_event_type = 'Extension')
+      AND wait_event IN ('DataFileRead', 'AioIoCompletion', 'BufferIO', 'BufferIo')
     LIMIT 1";
 
 pub(super) struct Monitor {
@@ -35,7 +33,6 @@ pub(super) struct Monitor {
 struct State {
     /// For each writer that is writing a slice, its process ID on each server.
     writers: Vec<Vec<i32>>,
-    has_citus: bool,
     is_running: bool,
     /// Requests before this time are ignored.
     due_at: Option<Instant>,
@@ -70,7 +67,7 @@ impl Monitor {
     }
 
     /// Starts a measurement, unless there has just been one.
-    pub(super) fn measure(self: &Arc<Self>, has_citus: bool) {
+    pub(super) fn measure(self: &Arc<Self>) {
         let mut state = self.state.lock();
         let now = Instant::now();
         let is_too_early = state.due_at.is_some_and(|due_at| now < due_at);
@@ -78,7 +75,6 @@ impl Monitor {
             return;
         }
         state.due_at = Some(now + DISK_MEASURED_EVERY);
-        state.has_citus = has_citus;
         self.requested.notify_one();
         if !std::mem::replace(&mut state.is_running, true) {
             tokio::spawn(Arc::clone(self).run());
@@ -137,17 +133,13 @@ impl Monitor {
 
     /// Returns whether somebody waits for a page now, or `None` if nothing is being written.
     async fn sample(&self, sessions: &[Sql]) -> Result<Option<bool>, Failure> {
-        let (writers, has_citus) = {
-            let state = self.state.lock();
-            (state.writers.clone(), state.has_citus)
-        };
+        let writers = self.state.lock().writers.clone();
         if writers.is_empty() {
             return Ok(None);
         }
         for (server, sql) in sessions.iter().enumerate() {
             let backends = Vec::from_iter(writers.iter().filter_map(|all| all.get(server)));
-            let rows =
-                sql.query_cached(IS_WAITING, &[&backends, &APPLICATION_NAME, &has_citus]).await?;
+            let rows = sql.query_cached(IS_WAITING, &[&backends, &APPLICATION_NAME]).await?;
             if !rows.is_empty() {
                 return Ok(Some(true));
             }

@@ -5,10 +5,7 @@
 //! migration by at most its few reads.
 
 use super::lookup::{Lookup, TableIndexes};
-use crate::limits::{
-    INDEXES_READ_EVERY, PREFETCH_IDLE_MAX, PREFETCH_PAUSE, PREFETCH_SESSIONS_PER_CITUS,
-    PREFETCH_STATEMENTS,
-};
+use crate::limits::{INDEXES_READ_EVERY, PREFETCH_IDLE_MAX, PREFETCH_PAUSE, PREFETCH_STATEMENTS};
 use crate::sessions::allowance::Allowance;
 use crate::sessions::statement_cache::StatementCache;
 use parking_lot::Mutex;
@@ -107,18 +104,16 @@ impl Pool {
 
     /// Queues lookups, which are skipped once `wanted` has been dropped.
     pub(super) fn queue(self: &Arc<Self>, lookups: Vec<Lookup>, wanted: &Arc<()>) {
-        let Some(first) = lookups.first() else { return };
-        let mut state = self.state.lock();
-        let mut limit = state.limit;
-        if first.info().has_citus {
-            limit = limit.min(PREFETCH_SESSIONS_PER_CITUS);
+        if lookups.is_empty() {
+            return;
         }
+        let mut state = self.state.lock();
 
         // Without sessions, nobody else would remove the outdated lookups.
         state.queue.retain(|(_, wanted)| wanted.strong_count() > 0);
         state.queue.extend(lookups.into_iter().map(|lookup| (lookup, Arc::downgrade(wanted))));
         self.queued.add_permits(state.queue.len().saturating_sub(self.queued.available_permits()));
-        while state.sessions < limit.min(state.busy + state.queue.len()) {
+        while state.sessions < state.limit.min(state.busy + state.queue.len()) {
             state.sessions += 1;
             tokio::spawn(Arc::clone(self).run_session());
         }
