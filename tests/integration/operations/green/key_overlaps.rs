@@ -42,6 +42,17 @@ async fn overlap(site: &Site, at_second: &str, deleted: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn verify_names_the_conflict_that_holds_readers() {
+    let site = site("SELECT").await;
+    site.sources[1].execute("INSERT INTO customers VALUES (1, 'b')").await;
+    site.until_problem("key-overlap", Some("public.customers")).await;
+    let output = site.daemon.admin_command(&["verify"]);
+    let text = crate::tablets::cdc_source::output_text(&output);
+    assert!(!output.status.success(), "{text}");
+    assert!(text.contains("different rows with one key in table public.customers"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rows_move_by_insert_and_then_delete() {
     let site = site("SELECT").await;
     overlap(&site, "INSERT INTO customers VALUES (1, 'b')", "id = 1").await;
