@@ -19,7 +19,7 @@ use crate::partitions::mirrors;
 use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, ObjectScope, SchemaInputs};
 use crate::selection::Selection;
-use crate::suspended::is_suspended;
+use crate::suspended::describe_suspension;
 use crate::translation;
 use crate::type_names::TypeNames;
 use crate::weak_forms::{Probe, is_left_to_promotion, is_plain_index, plain_index_id};
@@ -306,8 +306,8 @@ impl<'a> Comparer<'a> {
     /// Returns how an object differs among the sources or at the replica, or `None` if it does not.
     fn examine_source_object(&self, id: &Id, variants: &Variants<'_>) -> Option<Finding> {
         if let Some(mut cause) = self.disagreement(id, variants) {
-            if self.replica.get(id).is_some_and(is_suspended) {
-                cause += ", and is suspended at the replica";
+            if let Some(suspension) = self.replica.get(id).and_then(describe_suspension) {
+                cause = format!("{cause}, and {suspension}");
             }
             // Servers that share a table give its sequences different values on purpose.
             let is_sequence = id.kind == Kind::Sequence || id.is_identity();
@@ -349,7 +349,10 @@ impl<'a> Comparer<'a> {
 
     /// Says why the replica lacks a server's definition of an object.
     fn explain_unmet(&self, id: &Id, wanted: &Object, server: &str) -> Finding {
-        let state = if self.replica.has(id) {
+        let suspension = self.replica.get(id).and_then(describe_suspension);
+        let state = if let Some(suspension) = &suspension {
+            suspension.as_str()
+        } else if self.replica.has(id) {
             "differs at the replica"
         } else {
             "is missing at the replica"

@@ -13,6 +13,14 @@ pub(crate) fn is_suspended(object: &Object) -> bool {
     object.definition.contains(MESSAGE)
 }
 
+/// Says why an object is suspended, or returns `None` if it is not.
+pub(crate) fn describe_suspension(object: &Object) -> Option<String> {
+    let (_, rest) = object.definition.split_once(MESSAGE)?;
+    let (message, _) = rest.split_once('\'')?;
+    let (_, cause) = message.split_once(", because ")?;
+    Some(format!("is suspended at the replica, because {cause}"))
+}
+
 /// Returns the suspended form of a view or policy, or `None` if the object has none.
 pub(crate) fn suspended(id: &Id, object: &Object, cause: &str) -> Option<Object> {
     if is_suspended(object) {
