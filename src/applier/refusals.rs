@@ -25,8 +25,8 @@ pub enum SkipError {
     #[error(transparent)]
     Tablet(#[from] TabletError),
     #[error(
-        "{table} has not left a publication and is not missing skipped changes or rows; see \
-         untorn status"
+        "there is nothing to accept for {table}: it has not left a publication, lacks no changes \
+         or rows, and has no copy that waits for permission; see untorn status"
     )]
     NoDifference { table: String },
     #[error(

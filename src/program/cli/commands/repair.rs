@@ -18,8 +18,9 @@ pub struct SkipArgs {
     /// The rejected transaction: untorn's ID, the source's ID (a gid), or SERVER:xid
     #[arg(value_name = "TXN", required_unless_present = "table")]
     transaction: Option<String>,
-    /// Accept that this table was removed from the publication or lacks changes, as status reports;
-    /// '*' for all tables
+    /// Accept what status reports about this table: that it is no longer replicated, that it lacks
+    /// changes, or that its copy deletes a removed source's rows; '*' for all tables, except for
+    /// such a deletion
     #[arg(long, value_name = "NAME", conflicts_with = "transaction")]
     table: Option<String>,
     #[command(flatten)]
@@ -40,9 +41,13 @@ pub async fn skip(args: &SkipArgs, out: &mut impl Write) -> Result<(), CommandEr
         table: args.table.clone(),
     };
     let question = match &args.table {
-        Some(table) => {
-            format!("Accept for good the loss or difference that the status reports for {table}?")
+        Some(table) if table == "*" => {
+            "Accept for good the differences that the status reports for all tables?".to_owned()
         }
+        Some(table) => format!(
+            "Accept for good what the status reports for {table}? If its copy waits because of a \
+             removed source's rows, they can then be deleted."
+        ),
         None => {
             format!("Skip transaction {}? The replica will lack its writes.", request.transaction)
         }
@@ -53,7 +58,7 @@ pub async fn skip(args: &SkipArgs, out: &mut impl Write) -> Result<(), CommandEr
 
     if !skipped.accepted.is_empty() {
         for name in &skipped.accepted {
-            writeln!(out, "accepted as is: {name}")?;
+            writeln!(out, "accepted what the status reported for {name}")?;
         }
         return Ok(out.flush()?);
     }
