@@ -3,6 +3,8 @@
 use super::context::Context;
 use super::report::listed;
 use super::survey::Survey;
+use crate::administrator::Administrator;
+use crate::error::SetupError;
 use std::collections::BTreeSet;
 use untorn_pg_client::Target;
 
@@ -57,6 +59,29 @@ pub(super) fn suggestions(
         ));
     }
     suggestions
+}
+
+/// Returns a warning if a source has unlogged tables that are not excluded.
+pub(super) async fn unlogged_tables(
+    server: &mut Administrator,
+    context: &Context<'_>,
+) -> Result<Option<String>, SetupError> {
+    let rows = server.sql.query(include_str!("unlogged.sql"), &[]).await;
+    let rules = context.table_patterns.rules();
+    let mut tables: Vec<String> = Vec::new();
+    for row in rows.map_err(|failure| server.error(&failure.message))? {
+        if rules.name_of(row.get("schema"), row.get("name")).is_some() {
+            tables.push(row.get("quoted"));
+        }
+    }
+    if tables.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(format!(
+        "PostgreSQL does not replicate unlogged tables, so the replica cannot answer queries that \
+         read {}, also through a view or policy; `ALTER TABLE … SET LOGGED` changes that",
+        listed(&tables)
+    )))
 }
 
 /// Returns the lines that tell how to read a replica whose sources have schemas of their own.

@@ -3,7 +3,7 @@
 //! Each server's set-up is *rehearsed*: it runs in a transaction that is rolled back, and yields a
 //! `Report`. A `Plan` combines those reports with the changes to the configuration file.
 
-use super::advice::suggestions;
+use super::advice::{suggestions, unlogged_tables};
 use super::capacity;
 use super::citus_source::unmanaged_tables;
 use super::configuration::{Additions, Entry, SharedTables};
@@ -157,6 +157,9 @@ impl Plan {
             }
             if is_new && !context.options.accept_unmanaged_tables {
                 report.obstacles.extend(unmanaged_tables(server, context).await?);
+            }
+            if is_new {
+                report.warnings.extend(unlogged_tables(server, context).await?);
             }
             plan.sources.push((server.target.label(), report));
         }

@@ -121,9 +121,10 @@ async fn kept_rows_are_deleted_only_by_a_command_that_says_so() {
             source.execute(&sql).await;
         }
     }
+    a.execute("CREATE UNLOGGED TABLE cache (id int)").await;
     let sources = [format!("a={}", a.url("postgres")), format!("b={}", b.url("postgres"))];
     let mut trial = Trial::new(sources, replica.url("postgres"));
-    trial.init(&["--yes"], 0, &[]);
+    trial.init(&["--yes"], 0, &["does not replicate unlogged tables", "cache"]);
     trial.start();
     b.execute("CREATE TABLE only_b (id int PRIMARY KEY); INSERT INTO only_b VALUES (2)").await;
     replica.until_rows("SELECT 1 FROM pg_tables WHERE tablename = 'only_b'").await;
