@@ -114,7 +114,7 @@ async fn kept_rows_are_deleted_only_by_a_command_that_says_so() {
     let (a, b, replica) =
         tokio::join!(Postgres::start(), Postgres::start(), Postgres::start_replica());
     for (source, id) in [(&a, 1), (&b, 2)] {
-        for table in ["orders", "items"] {
+        for table in ["orders", "items", "audit"] {
             let sql = format!(
                 "CREATE TABLE {table} (id int PRIMARY KEY); INSERT INTO {table} VALUES ({id})"
             );
@@ -132,6 +132,13 @@ async fn kept_rows_are_deleted_only_by_a_command_that_says_so() {
     keep_only_the_first_source(&mut trial, &["--remove=b"]);
     trial.daemon.until_green();
 
+    // An excluded table is emptied, unless some of its rows may exist nowhere else.
+    trial.daemon.kill();
+    trial.daemon.add_keys("source", "exclude = ['public.audit']");
+    trial.daemon.start();
+    trial.daemon.until_green();
+    let audit = "SET session_replication_role = replica; SELECT count(*) FROM audit";
+
     let run = |line: &str| trial.daemon.admin_command(&Vec::from_iter(line.split(' ')));
     assert!(!run("skip --table *").status.success(), "no copy waits for permission");
     for request in ["--table public.orders", "--server a", "--all"] {
@@ -141,6 +148,7 @@ async fn kept_rows_are_deleted_only_by_a_command_that_says_so() {
     let counts = "SELECT (SELECT count(*) FROM orders), (SELECT count(*) FROM items), count(*)
         FROM only_b";
     assert_eq!(replica.execute(counts).await, ["2|2|1"]);
+    assert_eq!(replica.execute(audit).await, ["2"]);
 
     for (request, left) in [("--table public.orders", "1|2|1"), ("--all", "1|1|0")] {
         let output = run(&format!("recopy {request} --delete-removed-rows"));
@@ -148,6 +156,7 @@ async fn kept_rows_are_deleted_only_by_a_command_that_says_so() {
         trial.daemon.until_green();
         assert_eq!(replica.execute(counts).await, [left]);
     }
+    assert_eq!(replica.execute(audit).await, ["0"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
