@@ -197,6 +197,9 @@ pub const PUBLICATION_WAIT: Duration = Duration::from_secs(5);
 
 /// How long a promotion waits for a source server, before it counts as gone.
 pub const PROMOTION_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a finished promotion waits for the status to show it. That takes one login, and the
+/// old primary is closed only afterward.
+pub const PROMOTION_NOTICE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a promotion waits for a check of the tables that follows the last commit.
 pub const PROMOTION_CHECK_TIMEOUT: Duration = Duration::from_secs(15);

@@ -15,8 +15,9 @@ mod losses;
 use self::losses::received;
 use crate::inspector::{Inspector, LeaderView};
 use crate::limits::{
-    CUT_POLL_INTERVAL, GAPS_PAUSE_FACTOR, PROMOTION_CHECK_TIMEOUT, PROMOTION_PROBE_TIMEOUT,
-    PROMOTION_SAFE_TIME_TIMEOUT, READINESS_POLL_INTERVAL, SEQUENCES_READ_EVERY,
+    CUT_POLL_INTERVAL, GAPS_PAUSE_FACTOR, PROMOTION_CHECK_TIMEOUT, PROMOTION_NOTICE_TIMEOUT,
+    PROMOTION_PROBE_TIMEOUT, PROMOTION_SAFE_TIME_TIMEOUT, READINESS_POLL_INTERVAL,
+    SEQUENCES_READ_EVERY,
 };
 use crate::pull::StreamContext;
 use crate::schema_driver::{awaited_change, end_hold};
@@ -111,9 +112,23 @@ impl Inspector {
                     ));
                 }
                 replica.find_gaps(&mut report).await;
+                if is_promoted {
+                    timeout(PROMOTION_NOTICE_TIMEOUT, self.until_promotion_noticed()).await.ok();
+                }
             }
         }
         Ok(report)
+    }
+
+    /// Waits until the status says that replication has ended. An idle executor would find that out
+    /// only seconds later.
+    async fn until_promotion_noticed(&self) {
+        for queue in self.apply_queues() {
+            queue.request_retry();
+        }
+        while !self.apply_failures().iter().any(|it| it.cause.kind == Kind::ReplicaPromoted) {
+            sleep(CUT_POLL_INTERVAL).await;
+        }
     }
 
     /// Returns why an application would not work on the replica, as of a few seconds ago.

@@ -245,6 +245,7 @@ impl Executor {
                 tokio::select! {
                     biased;
                     () = self.queue.changed() => {}
+                    () = self.queue.retry_requested() => self.announce().await?,
                     () = sleep(Duration::from_millis(ANNOUNCE_AGAIN_MS)) => self.announce().await?,
                 }
                 continue;

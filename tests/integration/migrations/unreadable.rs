@@ -95,6 +95,8 @@ async fn unlogged_and_excluded_tables_fail_until_they_are_copied() {
     site.daemon.start();
     until_followed(&site.daemon).await;
     promote(&site, &[], true);
+    let status = output_text(&site.daemon.admin_command(&["status"]));
+    assert!(status.contains("replication ended"), "{status}");
     let rows = "INSERT INTO pending VALUES (7); SELECT sum(amount), (SELECT sum(id) FROM parted) FROM pending";
     assert_eq!(site.replica.execute(rows).await, ["7|3"]);
 }
