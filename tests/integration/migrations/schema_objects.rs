@@ -423,7 +423,7 @@ async fn a_view_that_lacks_one_servers_values_is_suspended() {
         site.daemon.until_green();
         assert_suspended(&site.replica, "SELECT sum(price) FROM v").await;
         assert_suspended(&site.replica, "TABLE own").await;
-        site.until_warning("suspended at the replica, because the sources read different").await;
+        site.until_difference("suspended at the replica, because the sources read different").await;
         site.sources[1].execute(replacement).await;
         until_followed(&site.daemon).await;
         assert_eq!(site.replica.execute("SELECT sum(price) FROM v").await, ["200"]);
