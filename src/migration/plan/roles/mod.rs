@@ -165,7 +165,7 @@ pub struct Roles {
     /// At a source: the settings that its expressions run under.
     #[serde(default)]
     settings: Settings,
-    /// The values of the applications' own settings, by their digests.
+    /// The values that `ALTER … SET` gives the applications' own settings, by their digests.
     #[serde(default, skip_serializing)]
     custom_values: BTreeMap<String, Secret>,
     /// At a source: the logins' passwords, if they have been read.

@@ -30,7 +30,9 @@ impl SettingValues {
         for (_, value) in settings.for_readers() {
             self.0.insert(digest(value), value.clone());
         }
-        self.0.extend(settings.custom_values.into_iter().map(|(digest, value)| (digest, value.0)));
+        for (digest, value) in settings.server_wide_values {
+            self.0.insert(digest, value.0);
+        }
         Ok(())
     }
 
@@ -80,7 +82,9 @@ impl Planner {
         match change {
             Change::Grant(Fact::Setting { name, digest, .. }) if is_custom(name) => {
                 let value = self.sources.iter().find_map(|it| {
-                    it.custom_values.get(digest).or_else(|| it.settings.custom_values.get(digest))
+                    it.custom_values
+                        .get(digest)
+                        .or_else(|| it.settings.server_wide_values.get(digest))
                 })?;
                 Some(format!("SET {}", json!({ "name": name, "value": value.0 })))
             }

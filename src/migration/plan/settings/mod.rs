@@ -40,7 +40,7 @@ pub struct Settings {
     pub(crate) server_wide: BTreeMap<String, String>,
     /// Those values, by their digests.
     #[serde(skip_serializing)]
-    pub(crate) custom_values: BTreeMap<String, Secret>,
+    pub(crate) server_wide_values: BTreeMap<String, Secret>,
 }
 
 impl Settings {

@@ -96,7 +96,7 @@ SELECT pg_catalog.json_build_object(
             ORDER BY c.oid LIMIT 1) END))
         FROM effective),
     'server_wide', (SELECT coalesce(pg_catalog.json_object_agg(name, digest), '{}') FROM server_wide),
-    'custom_values', (SELECT coalesce(pg_catalog.json_object_agg(digest, value), '{}') FROM server_wide),
+    'server_wide_values', (SELECT coalesce(pg_catalog.json_object_agg(digest, value), '{}') FROM server_wide),
     'function', (SELECT pg_catalog.min(proname::text) FROM pg_catalog.pg_proc
         WHERE oid = ANY (ARRAY(TABLE called))),
     'has_citus', EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'))::text
