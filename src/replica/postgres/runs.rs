@@ -11,7 +11,7 @@ use crate::error::ReplicaError;
 use crate::limits::{HELD_GROUP_DECISIONS, REPLICA_RUN_BYTES};
 use crate::options::ReplicaOptions;
 use crate::rows::changes::Changes;
-use crate::rows::coalesce::{KeyWriters, NetEffect, RunError};
+use crate::rows::coalesce::{Departures, KeyWriters, NetEffect, RunError};
 use crate::rows::hot::HotRows;
 use crate::rows::labels::Relabeled;
 use crate::sessions::all_servers::Sessions;
@@ -143,11 +143,15 @@ impl RunReader {
         work: &Arc<[Decided]>,
         at: Cursor,
         end: usize,
-        writers: KeyWriters,
+        mut writers: KeyWriters,
         only: Option<Range<usize>>,
     ) -> Result<Preparation, TabletError> {
         let version = self.tables.version();
         let cache = self.tables.cache();
+        let departures = Departures::new(&cache);
+        if departures.tables != writers.departures.tables {
+            writers.departures = self.list_departures(work, at.decision..end, departures).await?;
+        }
         // A row that is executed individually takes much more memory than its stored size.
         let max_bytes = if cache.values().any(|info| info.is_order_sensitive) {
             REPLICA_RUN_BYTES / 8
@@ -182,6 +186,34 @@ impl RunReader {
             }
             Err(unknown) => Preparation::UnknownTables(unknown),
         })
+    }
+
+    /// Fills an empty list from those of these decisions that have several streams.
+    async fn list_departures(
+        &self,
+        work: &Arc<[Decided]>,
+        decisions: Range<usize>,
+        mut departures: Departures,
+    ) -> Result<Departures, TabletError> {
+        for decision in decisions {
+            if !work.get(decision).is_some_and(has_several_streams) {
+                continue;
+            }
+            let end = decision + 1;
+            let mut at = Cursor::at(decision);
+            while at.decision < end {
+                let add = move |staged: &[StagedWrites<'_>]| {
+                    for item in staged {
+                        departures.add(item);
+                    }
+                    Ok(departures)
+                };
+                let work = Arc::clone(work);
+                (departures, at) =
+                    self.staging.read_staged(work, at, end, REPLICA_RUN_BYTES, add).await?;
+            }
+        }
+        Ok(departures)
     }
 
     /// Prepares a run, or `only` some of its keys, looking up the tables that it needs.

@@ -411,6 +411,19 @@ async fn servers_change_a_key_at_different_times() {
         let commit = format!("COMMIT PREPARED '{gid}'");
         both(&commit, &commit).await;
     }
+    // Without a delete, it is a duplicate.
+    for source in &site.sources {
+        let insert = "INSERT INTO t VALUES (20, 20, inet_server_port())";
+        source.execute(&format!("BEGIN; {insert}; PREPARE TRANSACTION 'twice'")).await;
+    }
+    for source in &site.sources {
+        source.execute("COMMIT PREPARED 'twice'").await;
+    }
+    site.daemon.until_status("the overlap", |it| it.to_string().contains("key-overlap")).await;
+    assert_eq!(site.replica.execute("SELECT pad FROM t WHERE a = 20").await, [""; 0]);
+    site.sources[0].execute("DELETE FROM t WHERE a = 20").await;
+    assert!(site.daemon.admin_command(&["recopy", "--table", "public.t"]).status.success());
+    site.replica.until_rows("SELECT 1 FROM t WHERE a = 20").await;
     both("CREATE TABLE new (x int, id int PRIMARY KEY); INSERT INTO new VALUES (1, 1)", "").await;
     both("", "CREATE TABLE new (x int); INSERT INTO new VALUES (2)").await;
     assert!(site.daemon.admin_command(&["recopy", "--all"]).status.success());

@@ -172,6 +172,16 @@ impl ReplicaSession {
         let put_mode = if has_other_unique { put_mode } else { PutMode::Merge };
         for table in &mut *by_source {
             self.delete_rows(table, put_mode).await?;
+            // With a source column, the next source may displace the rows that this one claimed.
+            if put_mode == PutMode::Replace && table.source().is_some() {
+                self.delete_replaced_rows(table).await?;
+            }
+        }
+        for table in &mut *by_source {
+            // Any earlier, a row that moves between sources would be taken for an overlap.
+            if put_mode == PutMode::Replace && table.source().is_none() {
+                self.delete_replaced_rows(table).await?;
+            }
         }
         for table in &*by_source {
             self.write_rows(table, put_mode).await?;
@@ -189,7 +199,7 @@ impl ReplicaSession {
         self.is_early() && self.writer_count(info.schema.table) > 1
     }
 
-    /// Deletes what the changes delete or replace, and leaves only puts and patches to be written.
+    /// Deletes what the changes delete, and leaves only puts and patches to be written.
     async fn delete_rows(
         &mut self,
         table: &mut TableChanges,
@@ -254,19 +264,24 @@ impl ReplicaSession {
         }
 
         self.refuse_merged_keys(table).await?;
-        if put_mode == PutMode::Replace {
-            // The old rows are about to be deleted, so their unchanged cells must be read first.
-            for patch in std::mem::take(&mut table.patches) {
-                table.puts.push(self.merge_patch(patch).await?);
-            }
-            for rows in table.puts.iter().filter(|rows| !rows.info.key.is_empty()) {
-                self.check_inserted_keys(rows).await?;
-                self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
-            }
-        }
-
         for rows in &table.removes {
             self.remove(rows, &table.streams).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the rows that puts and patches replace.
+    async fn delete_replaced_rows(
+        &mut self,
+        table: &mut TableChanges,
+    ) -> Result<(), StatementError> {
+        // The old rows are about to be deleted, so their unchanged cells must be read first.
+        for patch in std::mem::take(&mut table.patches) {
+            table.puts.push(self.merge_patch(patch).await?);
+        }
+        for rows in table.puts.iter().filter(|rows| !rows.info.key.is_empty()) {
+            self.check_inserted_keys(rows).await?;
+            self.run(&delete(rows), &parameters(rows, rows.info.key.iter().copied())).await?;
         }
         Ok(())
     }

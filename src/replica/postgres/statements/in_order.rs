@@ -129,6 +129,10 @@ impl ReplicaSession {
                 self.remove(rows, &change.streams).await?;
             }
             self.skip_delete_of_equal_key(change).await?;
+            // An insert that goes to another server deletes its key here.
+            if let Some(deletes) = &change.deletes {
+                self.check_inserted_keys(deletes).await?;
+            }
         }
 
         // Look up the keys. An inserted key that already exists belongs to another source server
@@ -327,13 +331,15 @@ fn independent_prefix_len<'a>(changes: impl Iterator<Item = &'a TableChanges>) -
             ambiguous_deletes.insert(info.schema.table);
         }
 
-        // Puts and moved rows read the table before the batch runs. The result would be outdated if
-        // an earlier change in the batch touched the same key.
+        // Puts, inserts and moved rows read the table before the batch runs. The result would be
+        // outdated if an earlier change in the batch touched the same key.
         let with_table = |key: Key| (info.schema.table, key);
         let from = moved.iter().map(MovedRow::old_key);
         let to = moved.iter().map(MovedRow::new_key);
+        let inserted_elsewhere = deletes.iter().filter(|keys| keys.has_inserted());
         let looked_up: Vec<_> = puts
             .iter()
+            .chain(inserted_elsewhere)
             .flat_map(ColumnarRows::keys)
             .chain(from)
             .chain(to)

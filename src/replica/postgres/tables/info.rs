@@ -211,6 +211,14 @@ impl TableInfo {
         self.shares_keys && !self.has_mixed_keys()
     }
 
+    /// Whether one source's insert would replace another's row, because the table can keep neither
+    /// the row's server nor its versions.
+    #[must_use]
+    pub fn may_overwrite_rows(&self) -> bool {
+        let lacks_versions = self.has_mixed_keys() || !self.shares_keys && !self.key.is_empty();
+        lacks_versions && self.has_several_sources && self.marks_inserts && self.sources.is_none()
+    }
+
     /// Iterates over the names of the columns that any version of the source's table has.
     pub fn source_columns(&self) -> impl Iterator<Item = &str> {
         let own = self.schema.columns.iter().map(|column| &column.name);

@@ -131,6 +131,46 @@ async fn keys_that_collide_are_reported_and_lose_no_row() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_spread_table_with_a_trigger_tells_moves_from_duplicates() {
+    let mut cluster = Cluster::new(2, 2).await;
+    let tables = "CREATE TABLE marks (id int PRIMARY KEY);
+        CREATE TABLE notes (id int PRIMARY KEY, tenant_id int); INSERT INTO notes VALUES (@, 0);
+        CREATE FUNCTION nothing() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'";
+    cluster.execute(tables).await;
+    cluster.install(&[]).await;
+    let trigger =
+        "CREATE TRIGGER own AFTER INSERT ON notes FOR EACH ROW EXECUTE FUNCTION nothing();
+        ALTER TABLE notes ENABLE ALWAYS TRIGGER own";
+    cluster.daemon.kill();
+    for replica in &cluster.replicas {
+        replica.execute(trigger).await;
+    }
+    cluster.daemon.start();
+    let commit = async |gid: &str, parts: [&str; 2]| {
+        for (source, part) in cluster.sources.iter().zip(parts) {
+            source.execute(&format!("BEGIN; {part}; PREPARE TRANSACTION '{gid}'")).await;
+        }
+        cluster.execute(&format!("COMMIT PREPARED '{gid}'")).await;
+    };
+    let rows = async || sorted_rows(&cluster.replicas, "TABLE notes").await;
+
+    let delete = "DELETE FROM notes WHERE id = 1000";
+    commit("there", ["INSERT INTO notes VALUES (1000, 1)", delete]).await;
+    commit("back", [delete, "INSERT INTO notes VALUES (1000, 0)"]).await;
+    cluster.until_applied(0).await;
+    assert_eq!(rows().await, ["0|0", "1000|0"]);
+
+    // The second row would go to another server than the first.
+    commit("twice", ["INSERT INTO marks VALUES (500)", "INSERT INTO notes VALUES (0, 1)"]).await;
+    cluster.daemon.until_status("the overlap", |it| it.to_string().contains("key-overlap")).await;
+    assert_eq!(rows().await, ["0|0", "1000|0"]);
+    cluster.sources[0].execute("DELETE FROM notes WHERE id = 0").await;
+    cluster.untorn(&["recopy", "--table", "public.notes"]);
+    cluster.until_applied(1).await;
+    assert_eq!(rows().await, ["0|1", "1000|0"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_child_table_gets_its_foreign_key_once_it_is_spread() {
     let mut cluster = Cluster::new(1, 2).await;
     let tables = "CREATE TABLE orders (id int PRIMARY KEY, tenant_id int);

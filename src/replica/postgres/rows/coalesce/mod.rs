@@ -12,14 +12,17 @@
 //! | update key 2 to `(1, b, _)` | `Moved (1, b, _)` from key 2 |
 //! | insert `(1, a, x)`, delete key 1 | `Delete` |
 
+mod departures;
 mod key_writers;
 
+pub use departures::Departures;
 pub use key_writers::KeyWriters;
 pub use untorn_core::record::CellRef;
 
 use crate::tables::info::{TableCache, TableInfo, newest};
 use indexmap::IndexMap;
 use indexmap::map::Entry;
+use key_writers::WriteRole;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::TabletError;
@@ -259,13 +262,19 @@ impl<'a> TableEffect<'a> {
             None => RowEffect::Moved { row: new, from },
         };
 
-        // Where each stream has its own version, a changed key counts as an insert of the new key.
-        let before = match (from == key, self.keeps_versions) {
-            (true, _) => KeyBefore::Present,
-            (false, true) => KeyBefore::Absent,
-            (false, false) => KeyBefore::Unknown,
-        };
-        self.set(stream, key, effect, before);
+        if from == key {
+            self.set(stream, key, effect, KeyBefore::Present);
+            return Ok(());
+        }
+
+        // Where another stream may have the new key, a changed key counts as its insert.
+        let may_overwrite = newest(cache, table).is_some_and(|info| info.may_overwrite_rows());
+        let is_insert = self.keeps_versions || may_overwrite;
+        let before = if is_insert { KeyBefore::Absent } else { KeyBefore::Unknown };
+        let former = self.set(stream, key, effect, before);
+        if may_overwrite && former.is_some_and(|former| former != RowEffect::Delete) {
+            self.overlap = Some(key);
+        }
         Ok(())
     }
 
@@ -445,6 +454,7 @@ impl<'a> NetEffect<'a> {
         let by_source = cache.values().next().is_some_and(|info| info.sources.is_some());
         let mixed = cache.values().filter(|info| info.has_mixed_keys());
         let mixed: BTreeSet<TableId> = mixed.map(|info| info.schema.table).collect();
+        writers.begin_run(staged, &mixed, &order_sensitive);
         for StagedWrites { decision, stream, writes } in staged {
             let spans_streams = !by_source && is_multi_stream(*decision);
             let first = net.row_by_row.len();
@@ -469,14 +479,17 @@ impl<'a> NetEffect<'a> {
                 }
                 // Ignore the old server's writes to a row that this transaction has moved to
                 // another.
-                let takes_effect = if !may_move_rows {
-                    true
+                let role = if !may_move_rows {
+                    WriteRole::Ordinary
                 } else if is_apart {
                     writers.record_mixed_write(*stream, write, cache)?
                 } else {
                     writers.record_write(*stream, write)
                 };
-                if !takes_effect {
+                if role == WriteRole::Duplicate {
+                    table.overlap = Some(write.key.0);
+                }
+                if matches!(role, WriteRole::Superseded | WriteRole::Duplicate) {
                     continue;
                 }
                 // A transaction that moves a row between source servers may deliver the insert
@@ -485,11 +498,11 @@ impl<'a> NetEffect<'a> {
                 let is_by_row =
                     !order_sensitive.is_empty() && order_sensitive.contains(&write.table);
                 match write.op {
-                    StoredOp::Insert(row) if may_move_rows && is_by_row => {
+                    StoredOp::Insert(row) if role == WriteRole::Arrival && is_by_row => {
                         let put = StoredWrite { op: StoredOp::Put(row), ..*write };
                         net.add_row_by_row(first, *stream, &put, cache)?;
                     }
-                    StoredOp::Insert(row) if may_move_rows => {
+                    StoredOp::Insert(row) if role == WriteRole::Arrival => {
                         table.set(*stream, write.key.0, RowEffect::Put(row.0), KeyBefore::Unknown);
                     }
                     _ if is_by_row => net.add_row_by_row(first, *stream, write, cache)?,
@@ -755,6 +768,54 @@ mod tests {
             expected(true, &[(0, insert), (1, put), (1, insert)]),
             (vec![false, false], false)
         );
+    }
+
+    /// Describes what one transaction does to a table that has one row for each key. Each write is
+    /// a stream and an operation on the same key, and is a run of its own.
+    fn in_one_transaction(writes: &[(u32, char)]) -> String {
+        let info = TableInfo { has_several_sources: true, ..info() };
+        let cache: TableCache = Arc::new(BTreeMap::from([((TABLE, 1), Arc::new(info))]));
+        let key = key("1");
+        let row = row_of(&["1", "a", "b"]);
+        let mut departures = Departures::new(&cache);
+        let mut runs = Vec::new();
+        for &(stream, operation) in writes {
+            let op = match operation {
+                '+' => StoredOp::Insert(Raw(&row)),
+                '~' => StoredOp::Put(Raw(&row)),
+                _ => StoredOp::Delete,
+            };
+            let writes = vec![StoredWrite { table: TABLE, key: Raw(&key), op }];
+            let item = StagedWrites { decision: 0, stream: SourceTabletId(stream), writes };
+            departures.add(&item);
+            runs.push([item]);
+        }
+
+        let mut effects = Vec::new();
+        let mut writers = KeyWriters::default();
+        writers.departures = departures;
+        for run in &runs {
+            let net = NetEffect::from_writes(run, &cache, |_| true, &BTreeSet::new(), &mut writers);
+            let net = net.unwrap();
+            let table = &net.tables[&(TABLE, None)];
+            effects.push(match table.keys.values().next() {
+                None if table.overlap.is_some() => "overlap",
+                None => "ignored",
+                Some((RowEffect::Delete, _)) => "delete",
+                Some((_, origin)) if origin.is_inserted => "insert",
+                Some(_) => "put",
+            });
+        }
+        effects.join(" ")
+    }
+
+    #[test]
+    fn an_insert_is_a_move_only_if_another_stream_deletes_the_row() {
+        assert_eq!(in_one_transaction(&[(1, '+'), (2, '~'), (2, '-')]), "put ignored ignored");
+        assert_eq!(in_one_transaction(&[(1, '+')]), "insert");
+        assert_eq!(in_one_transaction(&[(1, '+'), (2, '+')]), "insert overlap");
+        assert_eq!(in_one_transaction(&[(1, '+'), (2, '+'), (2, '-')]), "insert ignored ignored");
+        assert_eq!(in_one_transaction(&[(1, '+'), (2, '+'), (3, '-')]), "put overlap ignored");
     }
 
     #[test]
