@@ -10,8 +10,6 @@ use std::collections::BTreeMap;
 /// What the replica does with a key that several sources have.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Merging {
-    /// Citus cannot keep track of such rows, so it misses a later difference.
-    Never,
     EqualRows,
     /// The rows of a seeded table may also differ in their default times.
     SeedRows,
@@ -56,9 +54,7 @@ impl Verdict {
                 && !colliding.contains(&table)
                 && !is_seeded(table);
             let ignores_times = is_proposed || merging == Merging::SeedRows && is_seeded(table);
-            let key = if merging == Merging::Never {
-                overlap.common_key.as_ref()
-            } else if ignores_times {
+            let key = if ignores_times {
                 overlap.differing_key.as_ref()
             } else {
                 overlap.differing_key.as_ref().or(overlap.key_with_other_times.as_ref())
@@ -73,7 +69,7 @@ impl Verdict {
     }
 
     /// Returns why the shards cannot be merged, with the ways out.
-    pub(super) fn refusal(&self, merging: Merging, context: &Context<'_>) -> Option<String> {
+    pub(super) fn refusal(&self, context: &Context<'_>) -> Option<String> {
         let names = |tables: &[String]| first_names(tables, INIT_REFUSED_TABLES_PRINTED);
         let mut causes = Vec::new();
         let mut ways = Vec::new();
@@ -86,12 +82,8 @@ impl Verdict {
             );
         }
         if !self.duplicates.is_empty() {
-            let rows = match merging {
-                Merging::Never => "rows, which Citus cannot keep equal,",
-                Merging::EqualRows | Merging::SeedRows => "different rows",
-            };
             let tables = names(&self.duplicates);
-            causes.push(format!("several shards have {rows} with one key in {tables}"));
+            causes.push(format!("several shards have different rows with one key in {tables}"));
             ways.push("give such rows their own keys, or delete all but one");
         }
         if causes.is_empty() {

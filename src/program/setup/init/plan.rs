@@ -108,9 +108,7 @@ impl GroupKeys<'_> {
             let name = split_table_name(table);
             name.and_then(|(schema, name)| renaming.name_of(&schema, name)).unwrap_or_default()
         };
-        let merging = if context.schemas.is_for_citus {
-            Merging::Never
-        } else if servers.replicas.is_empty() || context.naming.has_source_column {
+        let merging = if servers.replicas.is_empty() || context.naming.has_source_column {
             Merging::EqualRows
         } else {
             Merging::SeedRows
@@ -125,7 +123,7 @@ impl GroupKeys<'_> {
         let is_seeded = |table: &str| rules.is_seeded(&at_replica(table));
         let verdict = Verdict::new(&colliding, &overlaps, merging, is_seeded);
         let seeded = verdict.seeded.iter().map(|table| at_replica(table)).collect();
-        Ok((seeded, verdict.refusal(merging, context)))
+        Ok((seeded, verdict.refusal(context)))
     }
 }
 

@@ -36,8 +36,6 @@ struct Sample {
 /// compared.
 #[derive(Default, PartialEq, Eq, Debug)]
 pub(super) struct Overlap {
-    /// A key that two shards have.
-    pub(super) common_key: Option<String>,
     /// A key whose rows differ in more than their default times.
     pub(super) differing_key: Option<String>,
     /// A key whose rows differ in their default times.
@@ -66,7 +64,6 @@ impl Overlap {
     fn compare(&mut self, one: &Sample, other: &Sample) {
         for (key, (values, times)) in &one.rows {
             let Some((other_values, other_times)) = other.rows.get(key) else { continue };
-            self.common_key.get_or_insert_with(|| key.clone());
             if values != other_values {
                 self.differing_key.get_or_insert_with(|| key.clone());
             } else if times != other_times {

@@ -41,7 +41,7 @@ pub(super) fn texts(values: impl Iterator<Item = String>) -> String {
 }
 
 /// Converts copied rows to a stream's inserts.
-pub(super) fn as_inserts<'a>(
+fn as_inserts<'a>(
     info: &Arc<TableInfo>,
     stream: SourceTabletId,
     rows: impl Iterator<Item = &'a Row>,

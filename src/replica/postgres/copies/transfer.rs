@@ -5,7 +5,6 @@
 
 use super::CopyWriter;
 use super::direct::LoadedCopy;
-use super::shared_keys::as_inserts;
 use crate::checks::remedy::{has_only_extension_rows, not_empty};
 use crate::error::{RefusedCopy, ReplicaError, StatementError};
 use crate::rows::changes::ColumnarRows;
@@ -303,9 +302,6 @@ impl ReplicaSession {
         // If the table keeps no versions of shared keys, the new rows take the place of the
         // existing ones.
         if !self.may_share_keys(info) {
-            if info.has_citus && self.writer_count(info.schema.table) > 1 {
-                self.check_equal_rows(&as_inserts(info, stream, rows.clone())?).await?;
-            }
             self.free_keys(stream, &keys).await?;
             self.copy_rows(info, &info.quoted, rows).await?;
             return self.compare_displaced(info, Some(&keys)).await;

@@ -337,21 +337,14 @@ impl ReplicaSession {
             // `delete_rows` has freed the keys.
             return self.insert_rows(rows, OnConflict::Fail).await;
         }
-        // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
-        // their own shards with COPY.
+        let mut rest = None;
         if info.has_citus {
-            let rest = Box::pin(self.insert_new_keys(rows)).await?;
-            let rest = rest.as_ref().unwrap_or(rows);
-            if rest.count == 0 {
-                return Ok(());
-            }
-            return self.insert_rows(rest, OnConflict::Update).await;
-        }
-
-        // A successful COPY proves that none of the keys existed.
-        if self.try_copy(rows).await? {
+            rest = Box::pin(self.insert_new_keys(rows)).await?;
+        } else if self.try_copy(rows).await? {
+            // A successful COPY proves that none of the keys existed.
             return Ok(());
         }
+        let rows = rest.as_ref().unwrap_or(rows);
         if !self.may_share_keys(info) || !rows.has_inserted() {
             self.check_inserted_keys(rows).await?;
             return self.merge_rows(rows).await;

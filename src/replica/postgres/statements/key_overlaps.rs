@@ -8,7 +8,7 @@
 //! ([`super::key_holders`]). Such a record stays until a copy replaces the table.
 
 use super::change::not_locked;
-use super::sql::{delete, differing_rows, existing_keys, insert, parameters};
+use super::sql::{delete, existing_keys, insert_unless_conflicting, parameters};
 use crate::SharedKeyRules;
 use crate::comparisons::backfills::load_backfills;
 use crate::error::StatementError;
@@ -16,6 +16,7 @@ use crate::rows::changes::ColumnarRows;
 use crate::sessions::all_servers::Sessions;
 use crate::sessions::session::ReplicaSession;
 use crate::tables::info::TableInfo;
+use tokio_postgres::Row;
 use untorn_api::tablet::Sources;
 use untorn_api::tablet::schema::{RowFindings, TableProblems};
 use untorn_core::problem::{Kind, Problem};
@@ -31,14 +32,7 @@ impl ReplicaSession {
         query: &str,
     ) -> Result<Vec<bool>, StatementError> {
         let numbers = self.query(query, &parameters(rows, rows.info.key.iter().copied())).await;
-        let mut found = vec![false; rows.count as usize];
-        for row in numbers.map_err(StatementError::at(query))? {
-            let index = usize::try_from(row.get::<_, i64>("number") - 1).ok();
-            if let Some(is_found) = index.and_then(|index| found.get_mut(index)) {
-                *is_found = true;
-            }
-        }
-        Ok(found)
+        Ok(mask_of(&numbers.map_err(StatementError::at(query))?, rows.count))
     }
 
     /// Returns for each row whether a source has inserted it under a key that the table has.
@@ -48,15 +42,10 @@ impl ReplicaSession {
     ) -> Result<Vec<bool>, StatementError> {
         let mut mask = rows.inserted();
         if mask.contains(&true) {
-            // Look up only the inserted rows, and write the results back to their places in the
-            // mask.
             let subset = mask.contains(&false).then(|| rows.subset(&mask));
             let inserted = subset.as_ref().unwrap_or(rows);
             let exist = self.find_rows(inserted, &existing_keys(inserted)).await?;
-            let of_inserted = mask.iter_mut().filter(|is_inserted| **is_inserted);
-            for (is_found, exists) in of_inserted.zip(exist) {
-                *is_found = exists;
-            }
+            narrow_mask(&mut mask, exist);
         }
         Ok(mask)
     }
@@ -75,9 +64,6 @@ impl ReplicaSession {
         {
             return Ok(());
         }
-        if info.has_citus {
-            return self.check_equal_rows(&rows.subset(&rows.inserted())).await;
-        }
         let index = self.existing_inserts(rows).await?.iter().position(|exists| *exists);
         match index.and_then(|index| rows.keys().nth(index)) {
             Some(key) => self.note_overlap(info, &key).await,
@@ -85,46 +71,25 @@ impl ReplicaSession {
         }
     }
 
-    /// Records an overlap if a table on Citus has other values under the key of one of these rows.
-    /// The query sends all rows to every shard, so call it only if some key is likely to exist.
-    pub(crate) async fn check_equal_rows(
-        &mut self,
-        rows: &ColumnarRows,
-    ) -> Result<(), StatementError> {
-        let is_complete = rows.column_indexes().count() == rows.info.columns.len();
-        if rows.count == 0 || !is_complete || !rows.info.has_values() {
-            return Ok(());
-        }
-        let query = differing_rows(rows);
-        let found = self.query(&query, &parameters(rows, rows.column_indexes())).await;
-        let Some(row) = found.map_err(StatementError::at(&query))?.pop() else { return Ok(()) };
-        let index = usize::try_from(row.get::<_, i64>("number") - 1).unwrap_or_default();
-        match rows.keys().nth(index) {
-            Some(key) => self.note_overlap(&rows.info, &key).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Writes the rows that a source has inserted into a table on Citus, unless another source has
-    /// one of their keys. Returns the rows that remain to be written, or `None` if all do.
+    /// Writes the rows that a source has inserted into a table on Citus, except those whose keys
+    /// exist. A lookup would send all keys to every shard. Returns the rows that remain to be
+    /// written, or `None` if all do.
     pub(super) async fn insert_new_keys(
         &mut self,
         rows: &ColumnarRows,
     ) -> Result<Option<ColumnarRows>, StatementError> {
         let info = &rows.info;
-        if self.writer_count(info.schema.table) < 2 || !info.has_values() || !rows.has_inserted() {
+        if self.writer_count(info.schema.table) < 2 || info.key.is_empty() || !rows.has_inserted() {
             return Ok(None);
         }
-        let is_inserted = rows.inserted();
-        let inserted = rows.subset(&is_inserted);
-        // Without RETURNING, Citus counts the skipped rows too.
-        let statement = format!("{} ON CONFLICT DO NOTHING RETURNING true", insert(&inserted));
+        let mut is_written = rows.inserted();
+        let inserted = rows.subset(&is_written);
+        let statement = insert_unless_conflicting(&inserted);
         let values = parameters(&inserted, inserted.column_indexes());
-        if self.write(info, &statement, &values).await? == inserted.count {
-            return Ok(Some(rows.without(&is_inserted)));
-        }
-        self.check_equal_rows(&inserted).await?;
-        Ok(None)
+        let numbers = self.query(&statement, &values).await;
+        let found = mask_of(&numbers.map_err(StatementError::at(&statement))?, inserted.count);
+        narrow_mask(&mut is_written, found);
+        Ok(Some(rows.without(&is_written)))
     }
 
     /// Deletes the rows that another source server's copy has written under these keys, and records
@@ -243,6 +208,25 @@ impl Sessions {
             session.records.are_findings_known = true;
         }
         Ok(Some(findings))
+    }
+}
+
+/// Returns for each of `count` rows whether its 1-based `number` is among the `found` ones.
+fn mask_of(found: &[Row], count: u64) -> Vec<bool> {
+    let mut mask = vec![false; count as usize];
+    for row in found {
+        let index = usize::try_from(row.get::<_, i64>("number") - 1).ok();
+        if let Some(is_found) = index.and_then(|index| mask.get_mut(index)) {
+            *is_found = true;
+        }
+    }
+    mask
+}
+
+/// Replaces the entries of `mask` that are set with the `results` for their rows.
+fn narrow_mask(mask: &mut [bool], results: Vec<bool>) {
+    for (entry, result) in mask.iter_mut().filter(|is_set| **is_set).zip(results) {
+        *entry = result;
     }
 }
 

@@ -180,23 +180,49 @@ pub(crate) fn existing_keys(rows: &ColumnarRows) -> String {
     )
 }
 
-/// Builds a query for the number of one complete row whose key exists with other values.
-pub(crate) fn differing_rows(rows: &ColumnarRows) -> String {
+/// Returns a FROM item that has at least the table's rows with these keys, for a query that does
+/// more than join them with the keys. Its parameters are the columns with these `indexes`.
+pub(crate) fn rows_with_keys(rows: &ColumnarRows, indexes: impl Iterator<Item = usize>) -> String {
     let info = &rows.info;
-    let mut stored = Vec::new();
-    let mut given = Vec::new();
-    for (index, value) in unnested(rows, rows.column_indexes()).columns {
-        stored.push(format!("t.{}", info.columns[index].name));
-        given.push(format!("{value}::{}", info.exact_types[index]));
+    if !info.has_citus {
+        return info.relation_expr.clone();
     }
-    // Not every type has an equality operator.
-    format!(
-        "SELECT u.number FROM {} AS t, {} WHERE {} AND ROW({})::text <> ROW({})::text LIMIT 1",
+    let all = unnested(rows, indexes);
+    let columns = all.arrays.into_iter().zip(all.columns);
+    let (arrays, columns) = columns.filter(|(_, (index, _))| info.key.contains(index)).unzip();
+    let keys = Unnested { arrays, columns, names: String::new(), is_single_row: all.is_single_row };
+    let query = format!(
+        "SELECT t.* FROM {} AS t WHERE EXISTS (SELECT FROM {} WHERE {})",
         info.relation_expr,
+        keys.table_expression(info),
+        key_condition(info, &keys.columns)
+    );
+    at_coordinator(info, &query)
+}
+
+/// Turns a query into a FROM item. On Citus, the rest of the statement then runs at the coordinator,
+/// which has untorn's tables, and prints values under the session's settings.
+pub(crate) fn at_coordinator(info: &TableInfo, query: &str) -> String {
+    if !info.has_citus {
+        return format!("({query})");
+    }
+    // Unless it reads a local table, a statement on a reference table can run at a worker.
+    format!(
+        "(WITH found AS MATERIALIZED ({query})
+          SELECT * FROM found WHERE EXISTS (SELECT FROM untorn.writers UNION ALL SELECT))"
+    )
+}
+
+/// Builds an INSERT of those complete rows that conflict with none, which returns their numbers.
+pub(crate) fn insert_unless_conflicting(rows: &ColumnarRows) -> String {
+    let info = &rows.info;
+    format!(
+        "WITH written AS ({} ON CONFLICT DO NOTHING RETURNING {})
+         SELECT u.number FROM written AS t, {} WHERE {}",
+        insert(rows),
+        key_of(info, "t").join(", "),
         numbered(rows, rows.column_indexes()),
-        key_join(rows).condition,
-        stored.join(", "),
-        given.join(", ")
+        key_condition(info, &unnested(rows, rows.column_indexes()).columns)
     )
 }
 

@@ -34,7 +34,10 @@ impl ReplicaSession {
     /// Tries to write the rows with an UPDATE, and returns whether all of them existed. If not, the
     /// existing ones have been updated anyway.
     pub(crate) async fn try_update(&mut self, rows: &ColumnarRows) -> Result<bool, StatementError> {
+        // Citus sends all rows of an UPDATE to every shard, but routes the rows of an upsert to
+        // their own shards with COPY.
         if rows.count < UPDATE_ROWS_MIN
+            || rows.info.has_citus
             || !rows.info.has_values()
             || rows.has_inserted()
             || !rows.info.marks_inserts

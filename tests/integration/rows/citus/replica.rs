@@ -183,25 +183,52 @@ async fn nothing_is_written_while_a_worker_has_not_finished_its_branch() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_two_sources_insert_holds_readers_unless_the_rows_are_equal() {
+async fn each_source_keeps_its_version_of_a_row() {
     let (first, cluster, mut daemon) = replicating().await;
     let second = Postgres::start().await;
-    let rows = "CREATE PUBLICATION untorn FOR ALL TABLES; INSERT INTO kinds VALUES (9, 'own')";
-    second.execute(&format!("{}; {rows}", TABLES[0])).await;
+    let rows = "ALTER TABLE accounts ALTER body SET STORAGE EXTERNAL;
+        CREATE PUBLICATION untorn FOR ALL TABLES; INSERT INTO kinds VALUES (1, 'a'), (9, 'own')";
+    second.execute(&format!("{}; {}; {rows}", TABLES[0], TABLES[1])).await;
     assert!(daemon.terminate().success());
     let sources = [first, second];
     daemon.reconfigure(&(source_of(&sources) + &replica_at(&cluster.url(0))));
     daemon.start();
     let replica = &cluster.nodes[0];
     replica.until_rows("SELECT 1 FROM kinds WHERE id = 9").await;
-    sources[1].execute("INSERT INTO kinds VALUES (1, 'a'), (3, 'c')").await;
-    replica.until_rows("SELECT 1 FROM kinds WHERE id = 3").await;
 
-    sources[1].execute("INSERT INTO kinds VALUES (2, 'other')").await;
+    // Equal rows come from a copy or an insert, and stay while one source has them.
+    let account = "INSERT INTO accounts VALUES (-1, 0, 1, '2020-01-01', repeat('x', 3000))";
+    for source in &sources {
+        source.execute(account).await;
+    }
+    until_verified(&daemon).await;
+    let leave = "UPDATE accounts SET id = -2 WHERE id = -1; DELETE FROM kinds WHERE id = 1;
+        INSERT INTO kinds VALUES (2, 'b'), (3, 'c')";
+    sources[1].execute(leave).await;
+    replica.until_rows("SELECT 1 FROM kinds WHERE id = 3").await;
+    assert_eq!(replica.execute("SELECT id FROM kinds ORDER BY id").await, ["1", "2", "3", "9"]);
+    let accounts = "SELECT id, length(body) FROM accounts WHERE id < 0 ORDER BY id";
+    assert_eq!(replica.execute(accounts).await, ["-2|3000", "-1|3000"]);
+
+    // One source's update holds readers until the rows agree.
+    let rename = "UPDATE kinds SET name = 'other' WHERE id = 2";
+    sources[1].execute(rename).await;
     until_status_contains(&daemon, "readers are held until").await;
     let name = "SELECT name FROM kinds WHERE id = 2";
     assert_eq!(replica.execute(name).await, ["b"]);
-    sources[0].execute("DELETE FROM kinds WHERE id = 2").await;
-    assert!(daemon.admin_command(&["recopy", "--table", "public.kinds"]).status.success());
+    sources[0].execute(rename).await;
     replica.until_rows(&format!("{name} AND name = 'other'")).await;
+
+    // So does a duplicate within one transaction.
+    for source in &sources {
+        let insert = "INSERT INTO accounts VALUES (-3, inet_server_port())";
+        source.execute(&format!("BEGIN; {insert}; PREPARE TRANSACTION 'twice'")).await;
+    }
+    for source in &sources {
+        source.execute("COMMIT PREPARED 'twice'").await;
+    }
+    until_status_contains(&daemon, "in these columns: balance").await;
+    assert_eq!(replica.execute("SELECT 1 FROM accounts WHERE id = -3").await, [""; 0]);
+    sources[1].execute("DELETE FROM accounts WHERE id = -3").await;
+    until_verified(&daemon).await;
 }

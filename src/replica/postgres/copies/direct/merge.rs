@@ -143,12 +143,14 @@ impl CopyWriter {
         }
 
         // Two source servers may have the same key, so the next attempts expect existing rows.
+        // Citus cannot look them up from a table of its coordinator.
         if parts.len() > 1 || transfer.may_overlap {
             transfer.put_mode = PutMode::Replace;
         }
         if transfer.put_mode == PutMode::Replace
             && may_move
             && info.keeps_versions()
+            && !info.has_citus
             && self.try_to_move(session, &transfer, &parts, None).await?
         {
             return Ok(());

@@ -196,8 +196,7 @@ impl ReplicaTables {
             || session.has_shared_keys(table).await?;
         let can_locate_rows =
             !info.sharding.is_outside_key() || info.has_several_sources && !info.is_order_sensitive;
-        let supports_versions =
-            info.sources.is_none() && !info.has_citus && can_locate_rows && !info.key.is_empty();
+        let supports_versions = info.sources.is_none() && can_locate_rows && !info.key.is_empty();
         info.shares_keys = wants_versions && supports_versions;
         Ok(())
     }

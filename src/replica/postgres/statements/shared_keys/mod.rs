@@ -20,7 +20,10 @@ pub(crate) mod rules;
 pub(crate) use records::rename_column;
 pub(crate) use resolve::output;
 
-use super::sql::{delete, existing_keys, key_hash, key_of, parameters, select_by_key};
+use super::sql::{
+    at_coordinator, delete, key_hash, key_join, key_of, numbered, parameters, rows_with_keys,
+    select_by_key,
+};
 use crate::error::StatementError;
 use crate::rows::changes::{ColumnarRows, MovedRow, TableChanges};
 use crate::rows::coalesce::Origin;
@@ -40,6 +43,19 @@ pub(crate) fn is_version_of(table: TableId, key: &[String]) -> String {
 /// Returns the condition that the row with this key has several versions.
 pub(crate) fn is_shared(table: TableId, key: &[String]) -> String {
     format!("EXISTS (SELECT FROM untorn.shared_keys AS s WHERE {})", is_version_of(table, key))
+}
+
+/// Builds a query for the numbers of the rows whose keys have several versions. Those are recorded
+/// under the spelling of the table's row.
+fn shared_among(rows: &ColumnarRows) -> String {
+    let info = &rows.info;
+    format!(
+        "SELECT u.number FROM {} AS t, {} WHERE {} AND {}",
+        rows_with_keys(rows, info.key.iter().copied()),
+        numbered(rows, info.key.iter().copied()),
+        key_join(rows).condition,
+        is_shared(info.schema.table, &key_of(info, "t"))
+    )
 }
 
 impl ReplicaSession {
@@ -103,9 +119,7 @@ impl ReplicaSession {
         for (action, rows) in puts.chain(patches).chain(deletes) {
             let mut mask = Vec::from_iter(rows.origins.iter().map(|origin| origin.is_contested));
             if has_shared_keys {
-                let is_shared = is_shared(rows.info.schema.table, &key_of(&rows.info, "t"));
-                let query = format!("{} AND {is_shared}", existing_keys(rows));
-                include(&mut mask, self.find_rows(rows, &query).await?);
+                include(&mut mask, self.find_rows(rows, &shared_among(rows)).await?);
             }
             if checks_inserts {
                 include(&mut mask, self.existing_inserts(rows).await?);
@@ -191,8 +205,10 @@ impl ReplicaSession {
             stream.0
         );
         let query = format!(
-            "SELECT key AS name, value FROM pg_catalog.jsonb_each_text(({}))",
-            select_by_key(&row.info, &differences)
+            "SELECT d.key AS name, d.value
+             FROM {} AS t, LATERAL {differences} AS own,
+                 pg_catalog.jsonb_each_text(own.differences) AS d",
+            at_coordinator(&row.info, &select_by_key(&row.info, "t.*"))
         );
         let key: Vec<RawText> = row.from.iter().cloned().map(RawText).collect();
         let found = self.query(&query, &as_parameters(&key)).await;

@@ -14,7 +14,9 @@ use crate::rows::coalesce::{CellRef, Origin};
 use crate::rows::versions::{Action, Value, Version, Versions, Write};
 use crate::sessions::session::ReplicaSession;
 use crate::statements::change::{no_row, not_locked, too_long};
-use crate::statements::sql::{key_grouping, key_join, key_of, numbered, parameters};
+use crate::statements::sql::{
+    key_grouping, key_join, key_of, numbered, parameters, rows_with_keys,
+};
 use crate::tables::info::{ColumnInfo, TableInfo};
 use indexmap::IndexMap;
 use std::sync::Arc;
@@ -258,14 +260,15 @@ impl ReplicaSession {
                 key_grouping(info, &given.values)
             );
         }
+        let stored_key = key_of(info, "t").join(", ");
         let query = format!(
-            "SELECT CASE WHEN t.ctid IS NULL THEN {new_key} ELSE ROW({})::text END AS key,
+            "SELECT CASE WHEN pg_catalog.num_nonnulls({stored_key}) = 0 THEN {new_key}
+                     ELSE ROW({stored_key})::text END AS key,
                  ARRAY[{}] AS texts
              FROM {} LEFT JOIN {} AS t ON {} ORDER BY u.number",
-            key_of(info, "t").join(", "),
             Vec::from_iter(values).join(", "),
             numbered(&rows, rows.column_indexes()),
-            info.relation_expr,
+            rows_with_keys(&rows, rows.column_indexes()),
             given.condition
         );
         let found = self.query(&query, &parameters(&rows, rows.column_indexes())).await;
@@ -303,7 +306,7 @@ impl ReplicaSession {
              LEFT JOIN untorn.shared_keys AS s ON {} ORDER BY u.number, s.rank",
             Vec::from_iter(info.schema.columns.iter().zip(&info.columns).map(value)).join(", "),
             numbered(keys, info.key.iter().copied()),
-            info.relation_expr,
+            rows_with_keys(keys, info.key.iter().copied()),
             key_join(keys).condition,
             is_version_of(info.schema.table, &key_of(info, "t"))
         );
