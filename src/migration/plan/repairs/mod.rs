@@ -102,6 +102,18 @@ pub fn widen(table: &str, column: &str, sql_type: &str) -> String {
     format!("ALTER TABLE {table} ALTER COLUMN {column} TYPE {sql_type};")
 }
 
+/// Returns the condition that a text would lose spaces as a value of this type. A `varchar(n)` cuts
+/// off excess ones without an error, even within a domain or a composite type.
+#[must_use]
+pub fn loses_spaces_sql(text: &str, sql_type: &str) -> String {
+    let spaces = |text: &str| {
+        format!(
+            "pg_catalog.length({text}) - pg_catalog.length(pg_catalog.replace({text}, ' ', ''))"
+        )
+    };
+    format!("{} > {}", spaces(text), spaces(&format!("pg_catalog.concat({text}::{sql_type})")))
+}
+
 /// Changes a column from the unquoted type `from` to any other type.
 #[must_use]
 pub fn convert(table: &str, (column, from): (&str, &str), to: &str) -> String {

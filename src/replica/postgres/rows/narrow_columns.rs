@@ -7,9 +7,10 @@
 use super::changes::ColumnValues;
 use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::digits::Digits;
-use crate::tables::info::TableInfo;
+use crate::tables::info::{InnerLimit, TableInfo};
 use tokio_postgres::error::SqlState;
 use untorn_core::pg_text::array::TextArray;
+use untorn_core::pg_text::record;
 use untorn_pg_client::Failure;
 use untorn_schema::repairs;
 
@@ -37,6 +38,8 @@ pub(crate) enum SilentLimit {
     Length(usize),
     /// So does each element of a `varchar(n)[]`.
     ElementLength(usize),
+    /// So does each `varchar(n)` within a domain or a composite type.
+    InnerLengths,
     /// A number or a time is rounded.
     Digits(Digits),
 }
@@ -44,6 +47,11 @@ pub(crate) enum SilentLimit {
 impl SilentLimit {
     /// Returns the limit of the column at `index`, if it has one.
     pub(crate) fn of(info: &TableInfo, index: usize) -> Option<Self> {
+        match info.inner_limits.get(index).map(Vec::as_slice) {
+            Some([only]) if only.path.is_empty() => return Some(Self::Length(only.length)),
+            Some([_, ..]) => return Some(Self::InnerLengths),
+            _ => {}
+        }
         match info.exact_types.get(index)?.strip_prefix("character varying(") {
             Some(rest) => match rest.split_once(')')? {
                 (length, "") => length.parse().ok().map(Self::Length),
@@ -64,10 +72,15 @@ impl SilentLimit {
         match self {
             Self::Length(limit) if loses_spaces(text, limit) => Err(too_long()),
             Self::ElementLength(limit) if element_loses_spaces(text, limit) => Err(too_long()),
+            Self::InnerLengths if any_loses_spaces(text, &info.inner_limits[index]) => {
+                Err(too_long())
+            }
             Self::Digits(digits) if !digits.preserves(text) => {
                 Err(digits.rejection(column, sql_type))
             }
-            Self::Length(_) | Self::ElementLength(_) | Self::Digits(_) => Ok(()),
+            Self::Length(_) | Self::ElementLength(_) | Self::InnerLengths | Self::Digits(_) => {
+                Ok(())
+            }
         }
     }
 }
@@ -88,6 +101,28 @@ fn element_loses_spaces(text: &[u8], limit: usize) -> bool {
         && elements(&String::from_utf8_lossy(text))
             .iter()
             .any(|it| loses_spaces(it.as_bytes(), limit))
+}
+
+/// Like [`loses_spaces`], for the strings within an array or a composite value.
+fn any_loses_spaces(text: &[u8], limits: &[InnerLimit]) -> bool {
+    // A string with spaces is in quotes, which an enclosing value may escape.
+    if !text.windows(2).any(|pair| pair == b" \"" || pair == b" \\") {
+        return false;
+    }
+    let text = String::from_utf8_lossy(text);
+    limits.iter().any(|limit| part_loses_spaces(&text, &limit.path, limit.length))
+}
+
+fn part_loses_spaces(text: &str, path: &[usize], limit: usize) -> bool {
+    match path.split_first() {
+        None => loses_spaces(text.as_bytes(), limit),
+        Some((0, rest)) => elements(text).iter().any(|it| part_loses_spaces(it, rest, limit)),
+        Some((number, rest)) => {
+            let fields = record::parse(text).unwrap_or_default();
+            let field = fields.into_iter().nth(number - 1).flatten();
+            field.is_some_and(|field| part_loses_spaces(&field, rest, limit))
+        }
+    }
 }
 
 /// Returns an array's elements except NULL, or none if the server will reject its text.
@@ -163,7 +198,14 @@ fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use super::wider_type;
+    use super::{InnerLimit, any_loses_spaces, wider_type};
+
+    #[test]
+    fn only_the_field_with_the_length_loses_its_spaces() {
+        let limits = [InnerLimit::parse("0 2 3").unwrap()];
+        assert!(any_loses_spaces(br#"{NULL,"(a,\"abc \")"}"#, &limits));
+        assert!(!any_loses_spaces(br#"{"(\"abc \",\"ab \")","(a,)"}"#, &limits));
+    }
 
     #[test]
     fn a_column_that_is_too_narrow_is_widened() {

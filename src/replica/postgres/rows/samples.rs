@@ -27,6 +27,7 @@ pub(crate) fn info() -> TableInfo {
         key_operators: vec![(String::new(), "=".into())],
         columns: ["id", "a", "b"].map(column).into(),
         exact_types: vec!["bigint".into(); 3],
+        inner_limits: Vec::new(),
         added: Vec::new(),
         absent: BTreeSet::new(),
         fills: Vec::new(),

@@ -2,6 +2,7 @@
 //!
 //! `read_table` only collects the facts. `find` and `create` compare them with the source's table.
 
+use super::info::InnerLimit;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use untorn_core::record::table_name;
 use untorn_pg_client::{Failure, Sql};
@@ -16,6 +17,7 @@ pub(crate) struct CatalogColumn {
     pub(crate) type_name: String,
     /// The type with its precision or length.
     pub(crate) exact_type: String,
+    pub(crate) inner_limits: Vec<InnerLimit>,
     /// The unqualified name of the type, or of its base type if it is a domain.
     pub(crate) base_type: String,
     /// Whether its values, or their elements, have an enum, composite or range type that a schema
@@ -37,6 +39,7 @@ impl CatalogColumn {
     /// Reads a row of [`COLUMNS`].
     fn from_row(row: &tokio_postgres::Row) -> Self {
         let comparison_cast: Option<String> = row.get("comparison_cast");
+        let inner_limits: Vec<&str> = row.get("inner_limits");
         let generation = match row.get("generated") {
             "" => row.get::<_, bool>("is_identity").then_some(Generation::Identity),
             "s" => Some(Generation::Stored),
@@ -46,6 +49,7 @@ impl CatalogColumn {
             stored_name: row.get("name"),
             type_name: row.get("type_name"),
             exact_type: row.get("exact_type"),
+            inner_limits: inner_limits.into_iter().filter_map(InnerLimit::parse).collect(),
             base_type: row.get("base_type"),
             has_defined_type: row.get("has_defined_type"),
             number: row.get("number"),

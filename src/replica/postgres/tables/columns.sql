@@ -14,6 +14,18 @@ SELECT
              FROM pg_catalog.pg_type WHERE oid = part LIMIT 1) AS p)
      SELECT pg_catalog.bool_or(is_defined) FROM parts) AS has_defined_type,
     pg_catalog.format_type(a.atttypid, a.atttypmod) AS exact_type,
+    ARRAY(WITH RECURSIVE parts (part, modifier, path) AS (
+              SELECT t.oid, a.atttypmod, ''::text WHERE t.oid >= 16384
+              UNION ALL SELECT next.* FROM parts,
+                  LATERAL (SELECT * FROM pg_catalog.pg_type WHERE oid = part LIMIT 1) AS p,
+                  LATERAL (
+                      SELECT p.typbasetype, p.typtypmod, path WHERE p.typtype = 'd'
+                      UNION ALL SELECT p.typelem, modifier, path || '0 ' WHERE p.typtype = 'b' AND p.typelem <> 0
+                      UNION ALL SELECT atttypid, atttypmod, path || pg_catalog.row_number() OVER (ORDER BY attnum) || ' '
+                      FROM pg_catalog.pg_attribute
+                      WHERE attrelid = p.typrelid AND attnum > 0 AND NOT attisdropped) AS next)
+          SELECT path || modifier - 4 FROM parts
+          WHERE part = 'pg_catalog.varchar'::pg_catalog.regtype AND modifier > 4) AS inner_limits,
     a.attgenerated::text AS generated,
     a.attidentity = 'a' AS is_identity,
     a.attnotnull AND NOT a.atthasdef AND a.attidentity = '' AND t.typdefault IS NULL AS is_required,

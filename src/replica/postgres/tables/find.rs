@@ -204,7 +204,7 @@ fn table_info(
         name: quote(&stored.stored_name),
         // A cast to a domain would truncate a value to its length, whereas an assignment fails.
         type_name: match (&*stored.base_type, stored.comparison_cast.strip_prefix("::")) {
-            ("varchar" | "bpchar" | "bit" | "varbit", Some(base)) => base.to_owned(),
+            ("varchar" | "_varchar" | "bpchar" | "bit" | "varbit", Some(base)) => base.to_owned(),
             _ => stored.type_name.clone(),
         },
     };
@@ -274,6 +274,7 @@ fn table_info(
         key_operators,
         columns,
         exact_types,
+        inner_limits: written.iter().map(|stored| stored.inner_limits.clone()).collect(),
         added: Vec::new(),
         absent: BTreeSet::new(),
         fills: Vec::new(),

@@ -24,6 +24,24 @@ pub struct ColumnInfo {
     pub type_name: String,
 }
 
+/// A `varchar(n)` within a domain or a composite type.
+#[derive(Clone, Debug)]
+pub struct InnerLimit {
+    /// The way to it: 0 for the elements of an array, and otherwise the number of a field.
+    pub path: Vec<usize>,
+    pub length: usize,
+}
+
+impl InnerLimit {
+    /// Parses the steps of the path and then the length, separated by spaces.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let numbers = text.split(' ').map(|number| number.parse().ok());
+        let mut path: Vec<usize> = numbers.collect::<Option<_>>()?;
+        let length = path.pop()?;
+        Some(Self { path, length })
+    }
+}
+
 /// The names of a key's columns, in order, and a schema version that has this key.
 #[derive(Clone, Debug)]
 pub struct StreamKey {
@@ -62,6 +80,8 @@ pub struct TableInfo {
     pub columns: Vec<ColumnInfo>,
     /// Each column's type on the server, with its precision or length.
     pub exact_types: Vec<String>,
+    /// The lengths within each column's type. The list may end early if the others have none.
+    pub inner_limits: Vec<Vec<InnerLimit>>,
     /// The columns that some version of the source's table lacks. They are NULL in rows that
     /// predate them.
     pub added: Vec<usize>,
