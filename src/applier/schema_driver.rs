@@ -298,7 +298,7 @@ pub(super) async fn give_up_overdue_holds(view: &LeaderView) {
                 view.leader.update(|coordinator, now| coordinator.give_up_schema(now)).await.ok();
                 continue;
             }
-            Ok(true) => "a migration has dropped a table or a column, or moved a partition".into(),
+            Ok(true) => "a migration has changed a view, a function, or what a table shows".into(),
             Err(problem) => problem,
         };
         if !is_logged {

@@ -4,7 +4,7 @@
 //! applied those writes without the schema change, readers would count the data twice, or miss it.
 //!
 //! For example, one transaction copies a partition's rows into another table, and detaches or drops
-//! the partition.
+//! the partition. Another multiplies all prices by 100, and makes a view divide them.
 
 use crate::catalog::Catalog;
 use crate::goal::{Situation, Stage};
@@ -23,8 +23,8 @@ pub struct MovedRows {
     /// Whether a table must be dropped. Deleting its rows has the same effect, and blocks no
     /// reader.
     pub drops_table: bool,
-    /// Whether a column must be dropped, a partition or child attached or detached, or a view
-    /// suspended.
+    /// Whether a column must be dropped, a partition or child attached or detached, or a view or
+    /// function changed.
     pub alters_table: bool,
 }
 
@@ -37,8 +37,9 @@ pub async fn moved_rows(
 ) -> Result<MovedRows, Failure> {
     let scope = ObjectScope::new(extent, sources, catalog, &Stage::CaughtUp);
     let bound = scope.of_sources(sources, catalog);
-    let ledger = &Ledger::load_scope(sql, sources, &scope, catalog).await?;
-    let replica = &catalog.select(|_, unit| scope.includes(unit));
+    let mut ledger = Ledger::load_scope(sql, sources, &scope, catalog).await?;
+    let replica = &ledger.respell(catalog.select(|_, unit| scope.includes(unit)), &[]);
+    let ledger = &ledger;
     let published = &sources.published;
     let followed = &ledger.without_conflicts(&bound.sources, replica, published);
     let merged = &merge(followed, replica);
@@ -68,11 +69,13 @@ pub async fn moved_rows(
     });
     moved.alters_table |= mirrors::links(replica).iter().any(|link| !merged.wanted.has(link));
 
-    // Find the views that would read the wrong column of newer rows.
-    moved.alters_table |= merged.wanted.of_kind("", Kind::View).any(|(id, view)| {
-        is_suspended(view)
-            && is_possible(&id)
-            && replica.get(id).is_some_and(|known| !is_suspended(known))
-    });
+    // Find the definitions that would compute outdated results from newer rows.
+    for (id, known) in replica.children("") {
+        let computes = matches!(id.kind, Kind::View | Kind::Function | Kind::Operator | Kind::Cast);
+        if computes && is_possible(&id) && !is_suspended(known) {
+            let is_changed = merged.wanted.get(id).is_some_and(|wanted| !wanted.is_like(known));
+            moved.alters_table |= is_changed || situation.is_obsolete(id);
+        }
+    }
     Ok(moved)
 }

@@ -1,8 +1,8 @@
 //! Decides whether rows must wait for their migration.
 //!
 //! A migration can usually be postponed. But some migrations [move
-//! rows](untorn_schema::moved_rows): they change which rows a table shows. Committing the
-//! transaction's other changes first would show readers only a part of it.
+//! rows](untorn_schema::moved_rows): they change what a table or a view shows. Committing
+//! the transaction's other changes first would show readers only a part of it.
 //!
 //! Waiting helps only if the event triggers have held readers before the transaction. With polling
 //! alone, its rows are visible before a reading shows the change.
@@ -28,8 +28,7 @@ impl Follower {
 
     /// Whether waiting for a migration can keep a transaction whole.
     fn may_wait_for_migration(&self) -> bool {
-        let is_refused = self.first().schema.lock().is_refused;
-        !is_refused && !self.machine().notes.relies_on_polling()
+        !self.machine().notes.relies_on_polling()
     }
 
     /// Whether the open transaction must not commit without its migration to these schemas.

@@ -5,8 +5,8 @@
 //! `migrate_with_rows`, commits, and calls `end_migration`.
 //!
 //! If the migration fails, the rows are committed without it, and access is restricted until it
-//! succeeds. The rows wait only for a migration that itself moves rows (see `moved_rows`), or that
-//! only some servers accept.
+//! succeeds. The rows wait only for a migration that changes what a table or a view shows (see
+//! `moved_rows`), or that only some servers accept.
 
 use super::{Definitions, Follower, Schemas, State};
 use crate::error::ReplicaError;
@@ -66,7 +66,13 @@ impl Follower {
                         let refills = done.builds.iter().filter(|build| build.is_refill());
                         server.schema.lock().refills = refills.cloned().collect();
                     }
-                    return Ok(!outcome.is_refused());
+                    let refusal = outcome.0.into_iter().find_map(|done| done.refusal);
+                    let Some(cause) = refusal else { return Ok(true) };
+                    if self.alters_rows(session, schemas).await? {
+                        let message = format!("rows wait for their migration: {cause}");
+                        return Err(Failure::new(SqlState::OBJECT_IN_USE.code(), message));
+                    }
+                    return Ok(false);
                 }
                 Err(failure) if failure.code == super::SERVERS_DISAGREE.code() => {
                     return Err(failure);

@@ -218,7 +218,7 @@ const ARCHIVED: &str = "SELECT count(*) FROM events HAVING EXISTS (TABLE archive
 async fn rows_wait_for_a_reader_if_their_migration_moves_rows_or_values() {
     let tables = format!(
         "{EVENTS}; CREATE TABLE t (id int PRIMARY KEY, price int); CREATE TABLE prices (LIKE t INCLUDING ALL);
-         INSERT INTO t VALUES (1, 5)"
+         INSERT INTO t VALUES (1, 5); CREATE TABLE costs AS SELECT 5 AS n; CREATE VIEW euros AS TABLE costs"
     );
     let site = Site::start(1, &tables).await;
     let source = &site.sources[0];
@@ -231,6 +231,11 @@ async fn rows_wait_for_a_reader_if_their_migration_moves_rows_or_values() {
             "t",
             "INSERT INTO prices TABLE t; ALTER TABLE t DROP price",
             "SELECT count(to_jsonb(t) -> 'price') FROM t HAVING EXISTS (TABLE prices)",
+        ),
+        (
+            "euros",
+            "UPDATE costs SET n = n * 100; CREATE OR REPLACE VIEW euros AS SELECT n / 100 AS n FROM costs",
+            "SELECT n - 5 FROM euros WHERE EXISTS (SELECT FROM costs WHERE n = 500)",
         ),
         ("events", DETACH, ARCHIVED),
         ("first", attach, "SELECT 1 - count(*) FROM events HAVING NOT EXISTS (TABLE archive)"),
