@@ -16,6 +16,7 @@ use crate::names::Bound;
 use crate::object::{Facts, Id, Kind, Object, Schema, extension_as_parent};
 use crate::own::Saved;
 use crate::partitions::mirrors;
+use crate::positional::{has_column_order_of, users_of_order};
 use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, ObjectScope, SchemaInputs};
 use crate::selection::Selection;
@@ -469,19 +470,23 @@ impl<'a> Comparer<'a> {
 
     /// Compares the order of a table's columns, and that of its parents.
     fn examine_order(&self, table: &str, server: &str) -> Option<Finding> {
-        let source = &self.sources[server];
-        if !has_column_order_of(self.replica, source, table) {
-            let cause = "has another order of columns at the replica";
-            // Several servers need not agree on an order.
-            if self.sources.len() == 1
-                && let Some(user) = user_of_row_type(&self.inputs.catalogs[server], table)
-            {
-                return Some(Finding::harmful(format!("{cause}, and {user} depends on it"), None));
+        let cause = "has another order of columns at the replica";
+        let mut reordered = None;
+        for (server, source) in self.sources {
+            if has_column_order_of(self.replica, source, table) {
+                continue;
             }
-            return Some(Finding::harmless(cause));
+            if let Some(user) = users_of_order(&self.inputs.catalogs[server], table).first() {
+                let cause = format!("{cause}, and {user} depends on its order at {server}");
+                return Some(Finding::harmful(cause, None));
+            }
+            reordered = Some(Finding::harmless(cause));
+        }
+        if reordered.is_some() {
+            return reordered;
         }
 
-        if !has_parent_order_of(self.replica, source, table) {
+        if !has_parent_order_of(self.replica, &self.sources[server], table) {
             return Some(Finding::harmless("has another order of parents at the replica"));
         }
         None
@@ -559,29 +564,7 @@ fn change_sql(id: &Id, known: &Object, wanted: &Object) -> Option<String> {
     }
 }
 
-/// Returns a function that returns a table's rows, or a column that stores them. Both fill the
-/// fields by position.
-fn user_of_row_type<'a>(catalog: &'a Catalog, table: &str) -> Option<&'a Id> {
-    let has_type = |id: &Id, object: &Object| match id.kind {
-        Kind::Function => {
-            let mut lines = object.definition.lines();
-            lines
-                .find(|line| line.starts_with(" RETURNS "))
-                .is_some_and(|line| line.contains(table))
-        }
-        Kind::Column => object.mentions(table),
-        _ => false,
-    };
-    catalog.objects().find(|(id, object)| has_type(id, object)).map(|(id, _)| id)
-}
-
 fn has_parent_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {
     let rank = |parent| Some(replica.get(&Id::new(table, Kind::Parent, parent))?.rank);
     source.parents(table).into_iter().filter_map(rank).is_sorted()
-}
-
-/// Whether the columns that both servers have are in the same order.
-fn has_column_order_of(replica: &Schema, source: &Schema, table: &str) -> bool {
-    let ranks = source.columns(table).into_iter().filter_map(|(id, _)| Some(replica.get(id)?.rank));
-    ranks.is_sorted()
 }

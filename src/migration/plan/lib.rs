@@ -64,6 +64,7 @@ mod order;
 mod outline;
 pub mod own;
 mod partitions;
+mod positional;
 mod printing;
 mod renames;
 pub mod repairs;

@@ -8,6 +8,7 @@
 mod mirroring;
 mod own_objects;
 mod passes;
+mod suspending;
 
 pub use own_objects::Waiting;
 

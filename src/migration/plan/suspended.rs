@@ -1,4 +1,4 @@
-//! Makes a source's view or policy raise an error, while it would read wrong values.
+//! Makes a source's view, function or policy raise an error, while it would read wrong values.
 //!
 //! A *suspended* view keeps its columns, privileges and dependents, which then fail too. The error
 //! comes from casting a message to `boolean`, because a function of untorn's would take all those
@@ -21,7 +21,7 @@ pub(crate) fn describe_suspension(object: &Object) -> Option<String> {
     Some(format!("is suspended at the replica, because {cause}"))
 }
 
-/// Returns the suspended form of a view or policy, or `None` if the object has none.
+/// Returns the suspended form of a view, function or policy, or `None` if the object has none.
 pub(crate) fn suspended(id: &Id, object: &Object, cause: &str) -> Option<Object> {
     if is_suspended(object) {
         return Some(object.clone());
@@ -39,6 +39,15 @@ pub(crate) fn suspended(id: &Id, object: &Object, cause: &str) -> Option<Object>
                 error("view")
             );
             let facts = Facts::View { is_security_invoker: false, has_barrier_option: false };
+            Some(Object { definition, facts, ..object.clone() })
+        }
+        Kind::Function => {
+            let (head, _) = object.definition.split_once("\n LANGUAGE ")?;
+            let definition = format!(
+                "{head}\n LANGUAGE \"plpgsql\"\nAS $function$BEGIN \
+                 RAISE '{MESSAGE} function, because {cause}'; END$function$\n"
+            );
+            let facts = Facts::Routine { is_security_definer: false };
             Some(Object { definition, facts, ..object.clone() })
         }
         Kind::Policy if object.mentions("USING") => {

@@ -1,7 +1,7 @@
 //! `replica.follow_schema` for the objects other than tables: each changes as it did at the source.
 
 use crate::migrations::follow_schema::{self, until_followed};
-use crate::migrations::unreadable::{AS_UNTORN, assert_suspended};
+use crate::migrations::unreadable::{AS_UNTORN, assert_suspended, error_of};
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::{Postgres, replica_programs, source_programs};
@@ -295,6 +295,49 @@ async fn another_order_of_columns_is_harmful_if_a_function_returns_the_rows() {
         .execute("CREATE FUNCTION offers() RETURNS SETOF items LANGUAGE sql AS 'SELECT 1, 2, 3, 4'")
         .await;
     site.until_difference("another order of columns at the replica, and function").await;
+
+    let users = "INSERT INTO items (id, price, quantity) VALUES (1, 2, 3);
+        CREATE FUNCTION listed() RETURNS SETOF items LANGUAGE sql AS 'SELECT * FROM public.items';
+        CREATE VIEW renamed AS SELECT d FROM items AS i (a, b, c, d);
+        CREATE TABLE history AS SELECT items AS item FROM items";
+    site.sources[0].execute(users).await;
+    site.replica.until_rows("TABLE items").await;
+    site.daemon.until_green();
+    site.assert_same("SELECT quantity FROM listed()").await;
+    assert_suspended(&site.replica, "TABLE renamed").await;
+    for (query, phrase) in
+        [("SELECT offers()", "suspended this function"), ("TABLE history", "another order")]
+    {
+        let error = error_of(&site.replica, query).await;
+        assert!(error.contains(phrase), "{query}: {error}");
+    }
+
+    // With the source's order, they work again.
+    site.sources[0].execute("DROP TABLE history").await;
+    site.replica.until_rows("SELECT true WHERE to_regclass('history') IS NULL").await;
+    site.replica.execute("DROP TABLE items CASCADE").await;
+    site.replica.until_rows("SELECT true WHERE to_regclass('renamed') IS NOT NULL").await;
+    until_followed(&site.daemon).await;
+    site.assert_same("SELECT quantity, d FROM offers(), renamed").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_shorter_type_of_another_source_cuts_off_no_spaces() {
+    let types = "CREATE DOMAIN code AS varchar(3); CREATE TYPE pair AS (a text, b varchar(3))";
+    let site = follow_schema::Site::start(2, types).await;
+    let longer = format!("DROP DOMAIN code; DROP TYPE pair; {}", types.replace('3', "9"));
+    site.sources[1].execute(&longer).await;
+    for source in &site.sources {
+        source.execute("CREATE TABLE t (id int PRIMARY KEY, c code, p pair)").await;
+    }
+    site.daemon.until_green();
+    site.sources[1].execute("INSERT INTO t VALUES (1, 'abc  ', ROW('x', 'abc  '))").await;
+    site.replica.until_rows("TABLE t").await;
+
+    // A migration tries to give the columns their types again.
+    site.sources[0].execute("COMMENT ON TABLE t IS 'later'").await;
+    site.daemon.until_green();
+    site.assert_rows("a longer type").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

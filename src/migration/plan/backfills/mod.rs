@@ -108,7 +108,7 @@ impl Backfills {
             && is_reader
             && known.definition.contains(UNFILLED_PREFIX)
         {
-            return suspended(id, known, SUSPENDED);
+            return suspended(id, known, SUSPENDED).filter(|_| id.kind != Kind::Function);
         }
         if self.awaited_by(id, wanted, replica).is_none() {
             return Some(wanted.clone());

@@ -19,6 +19,7 @@ use crate::object::{Id, Kind, Schema};
 use crate::own::dependents::{Dependent, Nature, Reach, Target};
 use crate::own::{self, Saved, State};
 use crate::steps::{Attempt, Build};
+use crate::tokens::tokens;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio_postgres::error::SqlState;
@@ -89,8 +90,16 @@ impl Migration<'_> {
             Kind::Table | Kind::Column | Kind::Generated | Kind::View | Kind::MaterializedView => {
                 true
             }
+            Kind::Function => self.has_namesake(id),
             kind => kind.examines_rows() && !matches!(self.stage, Stage::CaughtUp),
         }
+    }
+
+    /// Whether a wanted function has the name of this one, which would take its calls.
+    pub(super) fn has_namesake(&self, function: &Id) -> bool {
+        let name = tokens(&function.name).next();
+        let mut wanted = self.merged.wanted.of_kind("", Kind::Function);
+        wanted.any(|(other, _)| tokens(&other.name).next() == name)
     }
 
     /// Runs an attempt's statements or none, after setting aside the own objects in their way.

@@ -238,7 +238,7 @@ impl Migration<'_> {
 
     /// Describes the part of the replica that is in scope, and whatever the steps have added. Fails
     /// with `OutOfScope` if any other object has changed.
-    async fn describe(&mut self, created: &[(&Id, &Object)]) -> Result<Schema, Abort> {
+    pub(super) async fn describe(&mut self, created: &[(&Id, &Object)]) -> Result<Schema, Abort> {
         let Self { initial, scope, .. } = *self;
         let now = self.describer.describe(self.sql).await?;
         let changed = initial.differing_from(&now).map(|(_, unit)| unit);
@@ -312,6 +312,7 @@ impl Migration<'_> {
 
         // Only at this stage has every wanted object been tried, so the failures are complete.
         if let Stage::CaughtUp = stage {
+            self.suspend_outdated().await?;
             self.ledger.adopt(self.sources, &self.replica, Origins::Replace);
             for (id, entry) in &mut self.ledger.entries {
                 entry.failure = self.failures.remove(id);
@@ -405,6 +406,7 @@ impl Migration<'_> {
 
     async fn reach_goal_of(&mut self, stage: &Stage) -> Result<Vec<Build>, Abort> {
         let mut goal = self.situation().goal(stage);
+        self.suspend_misreading(&mut goal)?;
         self.inputs.backfills.postpone(&mut goal.schema, &self.replica, &self.ledger);
         // Provisional objects must be dropped later, which happens only to objects in the ledger.
         for id in &goal.provisional {
@@ -420,6 +422,7 @@ impl Migration<'_> {
             let Self { sources: schemas, inputs, replica, ledger, merged, .. } = self;
             Forms { schemas, inputs, replica, ledger }.weaken(&mut merged.wanted);
             goal = self.situation().goal(stage);
+            self.suspend_misreading(&mut goal)?;
             self.inputs.backfills.postpone(&mut goal.schema, &self.replica, &self.ledger);
             builds = self.reach(&goal).await?;
         }

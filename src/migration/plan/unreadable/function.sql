@@ -30,6 +30,16 @@ BEGIN
             DETAIL = 'The column cannot be hidden, usually because a view or policy of the replica''s own reads it.',
             HINT = 'untorn status shows the backfill. untorn recopy --table ends it sooner, with a copy.';
     END IF;
+    IF cause = 'generated' THEN
+        RAISE SQLSTATE ':code' USING
+            MESSAGE = format('table %s has a column that only some sources generate', relation),
+            HINT = 'Run the same migration on all sources. untorn verify --schema names the column.';
+    END IF;
+    IF cause = 'reordered' THEN
+        RAISE SQLSTATE ':code' USING
+            MESSAGE = format('table %s stores the rows of a table with another order of columns', relation),
+            HINT = 'untorn verify --schema names that table. Give the column a composite type or jsonb at the sources.';
+    END IF;
     IF cause = 'uncopied' THEN
         RAISE SQLSTATE ':code' USING
             MESSAGE = format('table %s awaits the first copy', relation),

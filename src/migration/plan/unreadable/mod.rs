@@ -9,6 +9,10 @@
 //! migrations need no special case, and a promotion only drops the marks. Neither creating nor
 //! dropping one waits for readers. The marks are in the schema `untorn`, which descriptions omit.
 
+mod values;
+
+pub use values::mark_wrong_values;
+
 use crate::catalog::{Catalog, SourceCatalogs};
 use crate::goal::Published;
 use crate::ledger::Ledger;
@@ -42,6 +46,10 @@ pub enum Cause {
     Uncopied,
     /// Its older rows lack their values in a new column, which cannot be hidden.
     Backfill,
+    /// Only some sources generate one of its columns, and they do not send its values.
+    Generated,
+    /// It stores the rows of a table whose columns have another order at a source.
+    Reordered,
 }
 
 impl Cause {
@@ -50,6 +58,8 @@ impl Cause {
             Self::Unsent => "unsent",
             Self::Uncopied => "uncopied",
             Self::Backfill => "backfill",
+            Self::Generated => "generated",
+            Self::Reordered => "reordered",
         }
     }
 }
@@ -205,7 +215,7 @@ pub async fn followed(
 }
 
 /// Returns the tables of a catalog, each with its objects.
-fn tables_of(catalog: &Catalog) -> impl Iterator<Item = (&str, &Schema)> {
+pub(crate) fn tables_of(catalog: &Catalog) -> impl Iterator<Item = (&str, &Schema)> {
     let tables = catalog.units().filter(|(_, unit)| unit.kind() == Some(Kind::Table));
     tables.filter_map(|(_, unit)| Some((unit.name.as_deref()?, &unit.objects)))
 }

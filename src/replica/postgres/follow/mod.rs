@@ -103,6 +103,7 @@ use untorn_follow::{Machine, Origin};
 use untorn_pg_client::growing_timeout::GrowingTimeout;
 use untorn_pg_client::{Failure, Target, quote};
 use untorn_schema::roles::Roles;
+use untorn_schema::unreadable::mark_wrong_values;
 use untorn_schema::{
     Baseline, Catalog, DifferingReaders, Extent, OtherNames, Outcome, Published, SchemaInputs,
     SourceCatalogs, Stage, Watch, migrate,
@@ -493,6 +494,15 @@ impl Follower {
             if let Err(failure) = Box::pin(marked).await {
                 outcome = Err(failure);
             }
+        }
+
+        if let Ok(done) = &outcome
+            && matches!(stage, Stage::CaughtUp | Stage::Copies { .. } | Stage::Access)
+        {
+            let catalogs = (&sources.catalogs, &**describer.catalog());
+            let marked = mark_wrong_values(&mut session.sql, catalogs, stage, &done.waiting);
+            let result = Box::pin(marked).await;
+            outcome = result.and(outcome);
         }
 
         let mut schema = server.schema.lock();

@@ -131,6 +131,42 @@ async fn only_the_step_waits_that_a_view_or_a_reader_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn nothing_keeps_an_outdated_definition_beside_newer_rows() {
+    let tables = "CREATE TABLE t AS SELECT 5 AS n; CREATE TABLE old AS SELECT 1 AS n;
+        CREATE VIEW euros AS TABLE t; CREATE FUNCTION rate() RETURNS int RETURN 1";
+    let site = Site::start(1, tables).await;
+    let source = &site.sources[0];
+
+    // The whole migration is refused, so the rows wait.
+    site.replica.execute("ALTER ROLE untorn_writer SUPERUSER").await;
+    let cents = "UPDATE t SET n = 500; CREATE OR REPLACE VIEW euros AS SELECT n / 100 AS n FROM t";
+    source.execute(cents).await;
+    let waits = |status: &serde_json::Value| status.to_string().contains("rows wait for their");
+    site.daemon.until_status("the refusal", waits).await;
+    assert_eq!(site.replica.execute("TABLE euros").await, ["5"]);
+    site.replica.execute("ALTER ROLE untorn_writer NOSUPERUSER").await;
+    until_followed(&site.daemon).await;
+
+    // untorn cannot create these again, so only their steps wait.
+    let own = "CREATE TABLE kept (a euros, b old);
+        CREATE VIEW rated AS SELECT rate(); CREATE TABLE rates (a rated)";
+    site.replica.execute(own).await;
+    let migration =
+        "DROP VIEW euros; CREATE VIEW euros AS SELECT n / 1000.0 AS n FROM t; DROP TABLE old;
+        DROP FUNCTION rate; CREATE FUNCTION rate() RETURNS numeric RETURN 2; UPDATE t SET n = 5000";
+    source.execute(migration).await;
+    site.replica.until_rows("SELECT true FROM t WHERE n = 5000").await;
+    assert!(error_of(&site, "TABLE euros").await.contains("suspended this view"));
+    assert!(error_of(&site, "SELECT rate()").await.contains("suspended this function"));
+    assert!(error_of(&site, "TABLE old").await.contains("is not replicated"));
+    until_waits(&site, "would drop").await;
+
+    site.replica.execute("DROP TABLE kept, rates").await;
+    until_followed(&site.daemon).await;
+    assert_eq!(site.replica.execute("SELECT n::int, rate() FROM euros").await, ["5|2"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rows_do_not_repeat_a_step_that_waits() {
     const COMMITS: usize = 50;
     let site = Site::start(1, TABLES).await;
