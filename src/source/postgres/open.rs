@@ -22,7 +22,7 @@ use super::stream::schema_changes::read_signer;
 use super::tables::publication_watch::are_notes_reliable;
 use crate::limits::FRAME_GROUPS;
 use crate::postgres::server::session::SourceSessions;
-use futures::future::{join4, try_join3};
+use futures::future::{join3, try_join3};
 use rand::Rng;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -47,8 +47,6 @@ struct Connected {
     server: ServerInfo,
     session: ReplicationSession,
     identity: ServerIdentity,
-    /// The server's `synchronous_standby_names`.
-    standbys: String,
 }
 
 /// The WAL positions from which a stream resumes.
@@ -91,7 +89,7 @@ impl PostgresSource {
         let to_error = |failure| self.source_error(&failure);
 
         // Check that this server and its slot continue where the transaction log ends.
-        let Connected { notes, mut citus, server, mut session, identity, standbys } =
+        let Connected { notes, mut citus, server, mut session, identity } =
             self.connect_for_stream(catalog.as_ref()).await?;
         let Continuation { encoded_identity, start } =
             self.check_continuation(&mut session, &server, &identity, &resume).await?;
@@ -129,7 +127,6 @@ impl PostgresSource {
             None => Positions::default(),
         });
         positions.set_reached(resumed_at);
-        positions.set_standby_names(&standbys);
         let (sender, groups) = mpsc::channel(FRAME_GROUPS);
         let connection = Connection {
             target: self.target.clone(),
@@ -207,18 +204,17 @@ impl PostgresSource {
             _ => Ok(()),
         };
         let inspected = self.query_checked(is_same_server, async |sql| {
-            let (server, notes, citus, standbys) = join4(
+            let (server, notes, citus) = join3(
                 inspect::inspect(sql, publication, slot),
                 self.prepare_for_schema_changes(sql, catalog),
                 CitusStream::load(sql),
-                sql.shared_text("SHOW synchronous_standby_names"),
             )
             .await;
-            Ok((server?, notes, citus, standbys?.unwrap_or_default()))
+            Ok((server?, notes, citus))
         });
 
         // The errors of the inspection are the most helpful, so they take precedence.
-        let (server, notes, citus, standbys) = Box::pin(inspected).await?;
+        let (server, notes, citus) = Box::pin(inspected).await?;
         server.check_usable(&label, publication)?;
         let (session, identity) = identified?;
         Ok(Connected {
@@ -227,7 +223,6 @@ impl PostgresSource {
             server,
             session,
             identity,
-            standbys,
         })
     }
 

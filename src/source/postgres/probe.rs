@@ -7,6 +7,7 @@ use super::source::PostgresSource;
 use super::tables::withheld;
 use super::wal::EMIT_MESSAGE;
 use async_trait::async_trait;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use untorn_api::ranges::RangeAccess;
@@ -87,11 +88,13 @@ impl Probe for PostgresSource {
     }
 
     async fn flushed(&self) -> Result<Option<OpId>, SourceError> {
+        // A stream that opens meanwhile may be on another server.
+        let positions = Arc::clone(&self.positions());
         let text = self.query_followed(async |sql| flush_position(sql).await).await?;
         let (position, standbys) =
             text.as_deref().and_then(|text| text.split_once(' ')).unwrap_or_default();
         let position = parse_lsn(position).unwrap_or_default();
-        self.positions().set_standby_names(standbys);
+        positions.observe_standbys(position, standbys);
         self.note_flushed(position);
         Ok(Some(OpId::end_of_term(position)))
     }

@@ -133,7 +133,7 @@ impl Publication for PostgresSource {
         }
 
         self.note_flushed(flushed);
-        self.positions().set_standby_names(&after.standby_names);
+        positions.observe_standbys(after.flushed, &after.standby_names);
         let reading = Reading {
             definitions: tables,
             snapshot: seen,

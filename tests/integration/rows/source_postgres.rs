@@ -614,6 +614,8 @@ async fn what_is_acknowledged_is_forgotten_by_the_server_and_nothing_else() {
     postgres.execute("BEGIN; INSERT INTO accounts VALUES (2, 2); PREPARE TRANSACTION 'pay'").await;
     replay.until("pay applying").await;
     replay.stream().acknowledge(first.after);
+    // A position is confirmed only after a poll.
+    source.flushed().await.unwrap();
     while replay.stream().acknowledged() < first.after {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -661,6 +663,7 @@ async fn an_idle_servers_slot_follows_what_carries_nothing() {
     postgres.execute("CREATE UNLOGGED TABLE other (i int)").await;
     replay.catch_up(&source).await;
     let head = replay.head;
+    source.flushed().await.unwrap();
     let passed = format!(
         "SELECT confirmed_flush_lsn >= '0/0'::pg_lsn + {} FROM pg_replication_slots",
         head.term

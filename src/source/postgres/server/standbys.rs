@@ -5,6 +5,9 @@
 //! standby may have them. Such a stream therefore confirms only positions at which no commit waits
 //! any more. A commit waits before its transaction ends, so that is known once all transactions
 //! that had begun by then have ended.
+//!
+//! The server does not announce a change of the setting. So every other stream confirms a position
+//! only after a later reading of the setting, which the polls provide.
 
 /// Returns the oldest XID that is still running, and the next one to be assigned. A snapshot's
 /// `xmax` would not do, because running transactions can be newer than that.
@@ -42,6 +45,17 @@ impl ReleasedCommits {
         self.upto
     }
 
+    /// Records a value of `synchronous_standby_names`, which the server had at `flushed`.
+    pub(crate) fn observe_setting(&mut self, setting: &str, flushed: u64, confirmable: u64) {
+        if setting.is_empty() {
+            self.upto = self.upto.max(flushed);
+        } else if !includes_untorn(setting) {
+            // Commits may wait for another standby, and a later `*` would let the stream release
+            // them. So the reading counts only for what can be confirmed at once.
+            self.upto = self.upto.max(flushed.min(confirmable));
+        }
+    }
+
     pub(crate) fn observe(&mut self, sample: XidSample) {
         for candidate in [self.awaited.take(), Some(sample)].into_iter().flatten() {
             if sample.oldest < candidate.next {
@@ -64,6 +78,17 @@ mod tests {
         }
         for setting in ["", "2 (untorn_standby, b)", "\"not untorn\""] {
             assert!(!includes_untorn(setting), "{setting}");
+        }
+    }
+
+    #[test]
+    fn a_reading_of_the_setting_releases_only_earlier_positions() {
+        let mut released = ReleasedCommits::default();
+        for (setting, flushed, confirmable, expected) in
+            [("", 10, 5, 10), ("*", 20, 20, 10), ("b", 30, 25, 25), ("b", 40, 45, 40)]
+        {
+            released.observe_setting(setting, flushed, confirmable);
+            assert_eq!(released.upto(), expected, "at {flushed}");
         }
     }
 

@@ -44,7 +44,7 @@ pub struct Positions {
     durable: Option<AtomicU64>,
     /// Whether `synchronous_standby_names` matches the connection.
     counts_as_standby: AtomicBool,
-    /// Limits what such a connection confirms.
+    /// Limits what the connection confirms.
     released_commits: parking_lot::Mutex<ReleasedCommits>,
     /// The position that has been confirmed to the server.
     confirmed: AtomicU64,
@@ -142,16 +142,16 @@ impl Positions {
     /// Returns the confirmable position, limited to what releases no commit that waits for a
     /// synchronous standby.
     fn reportable(&self) -> u64 {
-        if self.counts_as_standby() {
-            self.confirmable().min(self.released_commits.lock().upto())
-        } else {
-            self.confirmable()
-        }
+        self.confirmable().min(self.released_commits.lock().upto())
     }
 
-    /// Records the server's `synchronous_standby_names`.
-    pub(crate) fn set_standby_names(&self, setting: &str) {
+    /// Records the server's flush position, and the `synchronous_standby_names` that it had then.
+    pub(crate) fn observe_standbys(&self, flushed: u64, setting: &str) {
         self.counts_as_standby.store(standbys::includes_untorn(setting), Ordering::Relaxed);
+        self.released_commits.lock().observe_setting(setting, flushed, self.confirmable());
+        if self.has_unconfirmed() {
+            self.changed.notify_one();
+        }
     }
 
     pub(crate) fn counts_as_standby(&self) -> bool {
@@ -209,13 +209,9 @@ pub type FrameGroup = Result<Vec<Bytes>, SourceError>;
 /// Why the server is sent a status update.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum StatusUpdate {
-    /// The feedback interval has elapsed, or there is a new position to confirm.
+    /// The feedback interval has elapsed, there is a new position to confirm, or the server has
+    /// requested a reply.
     Feedback,
-    /// The server requested a reply. During shutdown it repeats the request until its client has
-    /// *flushed* everything, but uses the received position if no flush position is given. A reply
-    /// with nothing new to confirm therefore omits it, so that a shutdown never waits for the
-    /// applier.
-    Reply,
     /// Requests the server's position.
     Ping,
 }
@@ -404,7 +400,7 @@ impl Feed {
                     if !reply_requested {
                         continue;
                     }
-                    StatusUpdate::Reply
+                    StatusUpdate::Feedback
                 }
                 None if self.got_response && reads => StatusUpdate::Ping,
                 None => StatusUpdate::Feedback,
@@ -556,24 +552,17 @@ pub async fn send_status(
     update: StatusUpdate,
 ) -> Result<(), Failure> {
     let reportable = positions.reportable();
-    let is_new = reportable > positions.confirmed();
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     let now = HybridTime::from_micros(u64::try_from(now.as_micros()).unwrap_or(u64::MAX));
-    let status =
-        |flushed| frame::status_update(received, flushed, now, update == StatusUpdate::Ping);
 
-    if positions.counts_as_standby() {
-        // The server chooses its synchronous standbys among the clients that report a flush
-        // position, so that is withdrawn at once. With `synchronous_commit = remote_write`, the
-        // received position would release commits too.
-        if is_new {
-            session.write(&frame::status_update(reportable, reportable, now, false)).await?;
-        }
-        session.write(&status(0)).await?;
-    } else {
-        let omits_flushed = update == StatusUpdate::Reply && !is_new;
-        session.write(&status(if omits_flushed { 0 } else { reportable })).await?;
+    // With `synchronous_commit = remote_write`, the received position would release commits too.
+    if reportable > positions.confirmed() {
+        session.write(&frame::status_update(reportable, reportable, now, false)).await?;
     }
+    // The server chooses its synchronous standbys among the clients that report a flush position,
+    // so that is withdrawn at once. A shutdown then waits only until everything is received, and
+    // never for the applier.
+    session.write(&frame::status_update(received, 0, now, update == StatusUpdate::Ping)).await?;
     positions.confirmed.fetch_max(reportable, Ordering::Relaxed);
     Ok(())
 }

@@ -145,6 +145,32 @@ async fn untorn_confirms_no_commit_in_a_standby_s_place() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn untorn_confirms_no_commit_before_it_has_noticed_a_wildcard() {
+    let site = running_site("64MB", "").await;
+    let source = &site.sources[0];
+    let set_standbys = async |names: &str| {
+        source.execute(&format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'")).await;
+        source.execute("SELECT pg_reload_conf()").await;
+        let is_loaded = format!("SELECT current_setting('synchronous_standby_names') = '{names}'");
+        until_true(source, &is_loaded).await;
+        // A commit waits only once the checkpointer has loaded the setting too.
+        source.execute("CHECKPOINT").await;
+    };
+    let insert = async |id: u32, level: &str| {
+        let sql = format!("SET synchronous_commit = {level}; INSERT INTO tasks VALUES (-{id})");
+        site.at_source(&sql).await;
+    };
+
+    set_standbys("*").await;
+    tokio::join!(insert(1, "on"), insert(2, "remote_write"), async {
+        until_true(site.replica(), "SELECT count(*) = 2 FROM tasks").await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        assert_eq!(source.execute(&format!("SELECT count(*) {WAITS_FOR_STANDBY}")).await, ["2"]);
+        set_standbys("").await;
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_streamed_transaction_is_rolled_back_and_repeated() {
     let site = running_site("64kB", "").await;
     let session = site.sources[0].connect().await;
