@@ -14,6 +14,23 @@ use tracing::warn;
 use untorn_api::leader::{StreamOpened, StreamState};
 use untorn_api::tablet::schema::SchemaFollower;
 use untorn_core::coordinator::Report;
+use untorn_core::record::SourceBatch;
+
+/// The transactions of a run.
+#[derive(Default)]
+pub(super) struct RunXids {
+    committed: Vec<u32>,
+    /// Those whose branches open in the run. Some of them have committed too.
+    opened: Vec<u32>,
+}
+
+impl RunXids {
+    pub(super) fn add(&mut self, batch: &SourceBatch) {
+        self.committed.extend(&batch.committed);
+        self.opened.extend(batch.xids.iter().map(|(_, xid)| *xid));
+        self.opened.extend(batch.adopted.iter().map(|origin| origin.xid));
+    }
+}
 
 /// The reading of the access rules for the last run that was taken.
 #[derive(Default)]
@@ -26,14 +43,14 @@ pub(super) struct RulesReading<'a> {
 }
 
 impl<'a> RulesReading<'a> {
-    /// Begins the reading for a run that ends at this WAL position, and has these commits.
+    /// Begins the reading for a run that ends at this WAL position, and has these transactions.
     pub(super) fn begin(
         &mut self,
         puller: &'a Puller,
         opened: &'a StreamOpened,
         follower: &'a dyn SchemaFollower,
         upto: u64,
-        xids: Vec<u32>,
+        xids: RunXids,
     ) {
         let job: BoxFuture<'a, Result<bool, SessionError>> = Box::pin(async move {
             tokio::select! {
@@ -68,11 +85,11 @@ async fn read(
     opened: &StreamOpened,
     follower: &dyn SchemaFollower,
     upto: u64,
-    xids: &[u32],
+    xids: &RunXids,
 ) -> Result<bool, SessionError> {
     let stream = &puller.context.name;
     let mut has_failed = false;
-    while let Err(cause) = follower.read_rules(stream, upto, xids).await {
+    while let Err(cause) = follower.read_rules(stream, upto, &xids.committed, &xids.opened).await {
         if !has_failed {
             warn!(parent: None, %stream, %cause, "the stream is waiting");
         }

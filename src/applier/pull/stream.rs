@@ -15,7 +15,7 @@
 
 use super::pacing::{IdleReports, Throttle, Turn};
 use super::puller::{Puller, SessionEnd, drain_requested, puller_id};
-use super::rules::RulesReading;
+use super::rules::{RulesReading, RunXids};
 use super::volatile::{VolatileReplica, Volatility};
 use super::work::{ReservedBytes, Staging, Storing, ToStage};
 use crate::exit::SessionError;
@@ -46,8 +46,8 @@ pub(crate) struct Pull<'a> {
     tablets: &'a [Tablet],
     /// The run that is accumulating.
     router: BatchRouter,
-    /// The xids of the transactions that commit in that run.
-    committed: Vec<u32>,
+    /// The transactions of that run.
+    xids: RunXids,
     /// The positions and sizes of the runs that are not acknowledged yet.
     window: Window,
     /// The run that is being written to the tablets.
@@ -88,7 +88,7 @@ impl<'a> Pull<'a> {
             opened,
             tablets,
             router,
-            committed: Vec::new(),
+            xids: RunXids::default(),
             window: Window::new(opened.resume.after, REPORTS_IN_FLIGHT),
             storing: Storing::default(),
             rules: RulesReading::default(),
@@ -267,7 +267,7 @@ impl<'a> Pull<'a> {
             self.window.storing(run.report.upto, run.bytes);
             self.turn.record_run();
             self.awaited_run = self.turn.is_light().then(|| self.puller.pace.await_run());
-            let xids = std::mem::take(&mut self.committed);
+            let xids = std::mem::take(&mut self.xids);
             let follower = self.tablets.first().and_then(|first| first.leader.schema()?.follower());
             if let Some(follower) = follower
                 && !run.report.facts.is_empty()
@@ -384,7 +384,7 @@ impl<'a> Pull<'a> {
         self.window.received(batch.upto);
 
         self.volatility.on_batch(&batch);
-        self.committed.extend(&batch.committed);
+        self.xids.add(&batch);
         self.router.push(batch).map_err(SessionError::Stop)?;
 
         // Advance the tablet's watermark even if the batch has no writes. If the tablet later loses

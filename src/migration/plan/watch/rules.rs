@@ -28,7 +28,7 @@ const CATALOG_ROUND_TRIPS: u32 = 3;
 pub struct RulesReading {
     /// The reading has seen every transaction that wrote WAL up to this position.
     pub covers: u64,
-    /// How far the server had flushed its WAL.
+    /// How far the server had flushed its WAL when the reading began.
     pub wal_end: u64,
     /// The transactions that the reading has seen.
     pub snapshot: XidSnapshot,
@@ -37,6 +37,9 @@ pub struct RulesReading {
     /// A backend that is changing roles. Without one, the reading has also seen every transaction
     /// that the server had sent as committed when the reading began.
     pub changing_process: Option<i32>,
+    /// The transactions that are changing roles, including prepared ones. A lone source may omit
+    /// them.
+    pub changing_xids: Vec<u32>,
     /// The schema, unless event triggers announce its changes.
     pub catalog: Option<Arc<Catalog>>,
     /// About how long the server has worked to read the schema.
@@ -91,8 +94,8 @@ impl Horizon {
 
 impl Watch {
     /// Brings the roles and their passwords up to date, and the schema if nothing else tells of its
-    /// changes.
-    pub async fn read_rules(&mut self) -> Result<RulesReading, Failure> {
+    /// changes. `sources` is how many sources the replica has.
+    pub async fn read_rules(&mut self, sources: usize) -> Result<RulesReading, Failure> {
         // After a failure, the next call finds out again whether it may read the passwords.
         let reads_passwords = std::mem::take(&mut self.rules.may_read_passwords);
         let mut sql = self.session().await?;
@@ -100,13 +103,17 @@ impl Watch {
         let password_hash =
             async { if reads_passwords { passwords::hash(&sql).await } else { Ok(None) } };
         // The locks are read first. A backend that has released them is visible to the snapshot.
-        let changing = sql.query_cached(CHANGING_ROLES, &[]);
+        let has_others = sources > 1;
+        let changing = async { sql.query_cached(CHANGING_ROLES, &[&has_others]).await };
         let (changing, rules, password_hash) =
             try_join3(changing, sql.query_cached(&RULES, &[]), password_hash).await?;
         let round_trip = began_at.elapsed();
 
         let invalid = || Failure::connection("the server did not report its roles");
-        let changing_process = changing.first().ok_or_else(invalid)?.try_get("process")?;
+        let changing = changing.first().ok_or_else(invalid)?;
+        let changing_process = changing.try_get("process")?;
+        let changing_xids = changing.try_get("xids")?;
+        let wal_end = parse_lsn(changing.try_get("wal_end")?).ok_or_else(invalid)?;
         let row = rules.first().ok_or_else(invalid)?;
         let progress = Progress {
             server: row.try_get("server")?,
@@ -138,9 +145,17 @@ impl Watch {
         let catalog = if row.try_get("has_notes")? { None } else { Some(self.read().await?) };
         let effort = began_at.elapsed().saturating_sub(round_trip * CATALOG_ROUND_TRIPS);
         let covers = self.rules.horizon.advance(progress);
-        let wal_end = progress.wal_end;
         let next_xid = progress.next_xid as u32;
-        Ok(RulesReading { covers, wal_end, snapshot, next_xid, changing_process, catalog, effort })
+        Ok(RulesReading {
+            covers,
+            wal_end,
+            snapshot,
+            next_xid,
+            changing_process,
+            changing_xids,
+            catalog,
+            effort,
+        })
     }
 
     /// Reads the passwords, unless they are known to have this hash.

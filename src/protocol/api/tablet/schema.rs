@@ -187,9 +187,15 @@ pub trait SchemaFollower: Send + Sync {
     async fn save_notes(&self) -> Result<(), TabletError>;
 
     /// Reads a server's access rules, if anybody can use its roles at the replica. Its stream is
-    /// about to report the transactions up to this WAL position, of which `xids` have committed
-    /// (rule "rules first").
-    async fn read_rules(&self, server: &str, upto: u64, xids: &[u32]) -> Result<(), Problem>;
+    /// about to report the transactions up to this WAL position, of which `xids` have committed,
+    /// and `prepared` may be committed by another server's part (rule "rules first").
+    async fn read_rules(
+        &self,
+        server: &str,
+        upto: u64,
+        xids: &[u32],
+        prepared: &[u32],
+    ) -> Result<(), Problem>;
 
     /// Records how far these open streams are durably decided, while no schema change is awaited.
     async fn advance_notes(&self, reached: &SourcePositions) -> Result<(), TabletError>;

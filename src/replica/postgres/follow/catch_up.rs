@@ -164,8 +164,14 @@ impl SchemaFollower for CatchUp {
         self.follower.save_notes().await
     }
 
-    async fn read_rules(&self, server: &str, upto: u64, xids: &[u32]) -> Result<(), Problem> {
-        self.follower.read_rules_for_report(server, upto, xids).await
+    async fn read_rules(
+        &self,
+        server: &str,
+        upto: u64,
+        xids: &[u32],
+        prepared: &[u32],
+    ) -> Result<(), Problem> {
+        self.follower.read_rules_for_report(server, upto, xids, prepared).await
     }
 
     async fn advance_notes(&self, reached: &SourcePositions) -> Result<(), TabletError> {

@@ -93,6 +93,8 @@ struct Source {
     next_xid: u32,
     /// A backend that was changing roles then, and may have sent its commit already.
     changing_process: Option<i32>,
+    /// The transactions that were changing roles then.
+    changing_xids: Vec<u32>,
     /// How far the stream has reported, if a reading has seen all its commits. Otherwise zero,
     /// because an unseen commit may be that of an earlier PREPARE.
     reported: u64,
@@ -105,8 +107,9 @@ struct Source {
 enum Awaited<'a> {
     /// [`Source::unread`].
     Decided,
-    /// Those that its stream is about to report: up to this WAL position, with these commits.
-    Run { upto: u64, xids: &'a [u32] },
+    /// Those that its stream is about to report: up to this WAL position, with these commits and
+    /// prepared parts.
+    Run { upto: u64, xids: &'a [u32], prepared: &'a [u32] },
 }
 
 /// Where some rows are in the transaction log, and in their source's WAL.
@@ -145,7 +148,12 @@ impl Source {
             Awaited::Decided => {
                 self.changing_process.map(|process| format!("process {process} is changing roles"))
             }
-            Awaited::Run { xids, .. } => {
+            Awaited::Run { xids, prepared, .. } => {
+                // Another server's commit would show this part's rows before its change of roles.
+                if let Some(xid) = self.changing_xids.iter().find(|xid| prepared.contains(*xid)) {
+                    return Some(format!("prepared transaction {xid} is changing roles"));
+                }
+
                 // A transaction that has not even begun there was lost in a failover.
                 let has_begun = |xid: u32| xid.wrapping_sub(self.next_xid).cast_signed() < 0;
                 let mut unseen = xids.iter().copied().filter(|xid| !self.snapshot.contains(*xid));
@@ -336,11 +344,14 @@ impl Follower {
         name: &str,
         upto: u64,
         xids: &[u32],
+        prepared: &[u32],
     ) -> Result<(), Problem> {
         let Some(index) = self.source_index(name) else { return Ok(()) };
         let has_readers = self.rules.lock().had_readers();
-        let is_read =
-            has_readers && Box::pin(self.ask_source(index, Awaited::Run { upto, xids })).await?;
+        // A lone source's part appears only with its own commit.
+        let prepared: &[u32] = if self.sources.len() > 1 { prepared } else { &[] };
+        let run = Awaited::Run { upto, xids, prepared };
+        let is_read = has_readers && Box::pin(self.ask_source(index, run)).await?;
         self.rules.lock().sources[index].reported = if is_read { upto } else { 0 };
         Ok(())
     }
@@ -418,7 +429,7 @@ impl Follower {
     async fn read_source_rules(&self, source: usize) -> Result<bool, Failure> {
         let mut watch = self.sources[source].lock().await;
         let round = self.machine().begin_round(Freshness::Now);
-        let result = watch.read_rules().await;
+        let result = watch.read_rules(self.sources.len()).await;
         self.observe(source, &watch);
         let reading = result?;
 
@@ -437,6 +448,7 @@ impl Follower {
         source.snapshot = reading.snapshot;
         source.next_xid = reading.next_xid;
         source.changing_process = reading.changing_process;
+        source.changing_xids = reading.changing_xids;
         // Under a continuous load, the source would otherwise do nothing but read its catalog.
         let pause = RULES_PAUSE_MAX.min(reading.effort * RULES_PAUSE_FACTOR);
         source.next_at = Some(Instant::now() + pause);
@@ -556,9 +568,10 @@ mod tests {
     fn a_run_needs_a_reading_that_has_reached_it_and_sees_its_commits() {
         let snapshot = XidSnapshot::parse("10:12:10").unwrap();
         let source = Source { wal_end: 100, snapshot, next_xid: 13, ..Source::default() };
-        let needs = |upto, xids: &[u32]| source.needs_reading(Awaited::Run { upto, xids });
+        let needs =
+            |upto, xids: &[u32]| source.needs_reading(Awaited::Run { upto, xids, prepared: &[] });
         assert!(!needs(100, &[9, 11]));
         assert!(needs(101, &[]) && needs(100, &[11, 10]) && needs(100, &[12]));
-        assert_eq!(source.obstacle(Awaited::Run { upto: 200, xids: &[13] }), None);
+        assert_eq!(source.obstacle(Awaited::Run { upto: 200, xids: &[13], prepared: &[] }), None);
     }
 }

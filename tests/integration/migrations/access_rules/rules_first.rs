@@ -152,6 +152,31 @@ async fn a_revocation_that_waits_for_a_synchronous_standby_precedes_its_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_prepared_part_that_changes_roles_waits_for_its_own_commit() {
+    let site = Site::start(2, &format!("{LOG}; {DOCS}")).await;
+    site.replica.execute("ALTER ROLE ann LOGIN").await;
+    site.deliver(1, "REVOKE staff FROM ann").await;
+    site.deliver(1, "GRANT staff TO ann").await;
+    until_followed(&site.daemon).await;
+
+    // These gids have the form of Citus's, which decide at the first commit.
+    let parts =
+        ["INSERT INTO docs VALUES ('a')", "REVOKE staff FROM ann; INSERT INTO docs VALUES ('b')"];
+    for (index, part) in parts.into_iter().enumerate() {
+        let prepare = format!("BEGIN; {part}; PREPARE TRANSACTION 'citus_0_1_1_{index}'");
+        site.sources[index].execute(&prepare).await;
+    }
+    site.sources[0].execute("COMMIT PREPARED 'citus_0_1_1_0'").await;
+    let problem = site.until_trouble("access-exceeded").await.to_string();
+    assert!(problem.contains("is changing roles"), "{problem}");
+    assert_eq!(count_as(&site.replica, "ann", "docs").await, Some(0));
+
+    site.sources[1].execute("COMMIT PREPARED 'citus_0_1_1_1'").await;
+    until_true(&site.replica, "SELECT count(*) = 2 FROM docs").await;
+    assert_eq!(count_as(&site.replica, "ann", "docs").await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_setting_of_the_server_that_a_policy_reads_follows() {
     let (source, replica) =
         tokio::join!(Postgres::start_with(&["app.unread=secret"]), Postgres::start_replica());
