@@ -6,7 +6,7 @@
 use super::Watch;
 use crate::catalog::Catalog;
 use crate::roles::passwords;
-use crate::settings::Fingerprint;
+use crate::settings::{Fingerprint, Settings};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};
 use untorn_core::pg_text::lsn::parse_lsn;
@@ -54,6 +54,8 @@ pub(super) struct PolledRules {
     may_read_passwords: bool,
     /// Identifies the passwords that the watch's roles have.
     passwords: Option<String>,
+    /// Identifies the policies, views and functions whose settings have been read.
+    filters: Option<String>,
 }
 
 /// A server's transactions at one snapshot.
@@ -130,6 +132,12 @@ impl Watch {
         if has_new_roles || is_reloaded {
             let fingerprint = Fingerprint::read(&sql).await?;
             sql = self.update_settings(sql, fingerprint, began_at).await?;
+        }
+        // A server's own setting is found only by the name that a policy or view gives.
+        let filters: Option<String> = row.try_get("filters")?;
+        if filters != self.rules.filters {
+            self.set_settings(Settings::read(&sql).await?);
+            self.rules.filters = filters;
         }
         if has_new_roles {
             let observation = self.target.watcher().begin(&sql).await?;

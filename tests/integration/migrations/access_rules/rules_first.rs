@@ -178,8 +178,10 @@ async fn a_prepared_part_that_changes_roles_waits_for_its_own_commit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_setting_of_the_server_that_a_policy_reads_follows() {
-    let (source, replica) =
-        tokio::join!(Postgres::start_with(&["app.unread=secret"]), Postgres::start_replica());
+    let (source, replica) = tokio::join!(
+        Postgres::start_with(&["app.unread=secret", "app.later=on"]),
+        Postgres::start_replica()
+    );
     let bar = async |source: &Postgres, tenant: &str| {
         // ALTER SYSTEM accepts only a name that the session knows.
         let session = source.connect().await;
@@ -203,6 +205,12 @@ async fn a_setting_of_the_server_that_a_policy_reads_follows() {
     site.deliver(0, "INSERT INTO docs VALUES ('b')").await;
     assert_eq!(site.replica.execute(SETTINGS).await, ["app.barred=b"]);
     assert_eq!(count_as(&site.replica, "ann", "docs").await, Some(1));
+
+    // No poll has time to find the setting that a new policy names.
+    let policy = "CREATE POLICY later ON docs AS RESTRICTIVE
+        USING (current_setting('app.later', true) IS NULL)";
+    site.deliver(0, policy).await;
+    assert_eq!(count_as(&site.replica, "ann", "docs").await.unwrap_or(0), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
