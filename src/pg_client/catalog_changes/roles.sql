@@ -2,8 +2,9 @@
 -- thousands of roles.
 SELECT pg_catalog.sum(pg_catalog.hashtextextended(entry, 0))::text FROM (
     SELECT m::text FROM pg_catalog.pg_auth_members m
-    UNION ALL SELECT (oid, rolname, rolsuper, rolinherit, rolcanlogin, rolbypassrls, rolreplication)::text FROM pg_catalog.pg_roles
-    UNION ALL SELECT (datdba, datacl, pg_catalog.pg_postmaster_start_time())::text
+    UNION ALL SELECT (oid, rolname, rolsuper, rolinherit, rolcanlogin, rolbypassrls, rolreplication, rolconnlimit = 0)::text
+    FROM pg_catalog.pg_roles
+    UNION ALL SELECT (datdba, datacl, datconnlimit = 0, pg_catalog.pg_postmaster_start_time())::text
     FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()
     UNION ALL SELECT s::text FROM pg_catalog.pg_db_role_setting s
     UNION ALL SELECT pubname::text FROM pg_catalog.pg_publication

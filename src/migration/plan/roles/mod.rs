@@ -152,6 +152,9 @@ pub struct Roles {
     user_settings: BTreeSet<String>,
     /// The grantees of CREATE on the database.
     creators: BTreeSet<String>,
+    /// The logins that `CONNECTION LIMIT 0` keeps out.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    barred: BTreeSet<String>,
     /// The roles with REPLICATION.
     replicators: BTreeSet<String>,
     /// The kinds and names of the database's publications, logical slots, subscriptions and columnar

@@ -1,10 +1,10 @@
 -- A server's roles as JSON: see `Roles` in mod.rs. It takes no lock on any table of a user.
 WITH here AS (
     SELECT oid, coalesce(datacl, pg_catalog.acldefault('d', datdba)) AS acl,
-        'created by untorn for database ' || oid AS mark, datname, datdba, encoding, pg_catalog.to_jsonb(d) AS properties
+        'created by untorn for database ' || oid AS mark, datname, datdba, datconnlimit, encoding, pg_catalog.to_jsonb(d) AS properties
     FROM pg_catalog.pg_database d WHERE datname = pg_catalog.current_database()),
 roles AS MATERIALIZED (
-    SELECT oid, rolname, rolsuper, rolinherit, rolcanlogin, rolbypassrls, rolreplication,
+    SELECT oid, rolname, rolsuper, rolinherit, rolcanlogin, rolbypassrls, rolreplication, rolconnlimit,
         '"' || pg_catalog.replace(rolname, '"', '""') || '"' AS name
     FROM pg_catalog.pg_roles),
 settings AS MATERIALIZED (
@@ -47,6 +47,7 @@ SELECT pg_catalog.jsonb_build_object(
         WHERE coalesce(context = 'user', pg_catalog.strpos(name, '.') > 0)),
     'custom_values', (
         SELECT coalesce(pg_catalog.jsonb_object_agg(digest, value), '{}') FROM settings WHERE pg_catalog.strpos(name, '.') > 0),
+    'barred', ARRAY(SELECT name FROM roles WHERE rolcanlogin AND 0 IN (rolconnlimit, datconnlimit)),
     'replicators', ARRAY(SELECT name FROM roles WHERE rolreplication),
     'unreplicated', ARRAY(
         SELECT ARRAY['publication', pubname] FROM pg_catalog.pg_publication

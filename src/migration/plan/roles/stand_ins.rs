@@ -33,7 +33,7 @@ pub(super) fn choose(sources: &[Arc<Roles>], replica: &Roles) -> StandIns {
     stand_ins
 }
 
-/// Returns a source's roles under the replica's names.
+/// Returns a source's roles under the replica's names. A barred login counts as none.
 pub(super) fn rename(source: &Roles, stand_ins: &StandIns) -> Roles {
     let name = |role: &String| stand_ins.get(role).unwrap_or(role).clone();
     let fact = |fact: &Fact| match fact {
@@ -49,9 +49,10 @@ pub(super) fn rename(source: &Roles, stand_ins: &StandIns) -> Roles {
             Fact::Member { group: name(group), member: name(member), inherit: *inherit, set: *set }
         }
     };
+    let is_barred = |fact: &Fact| matches!(fact, Fact::Login(role) if source.barred.contains(role));
     Roles {
         roles: source.roles.iter().map(|(role, class)| (name(role), *class)).collect(),
-        facts: source.facts.iter().map(fact).collect(),
+        facts: source.facts.iter().filter(|it| !is_barred(it)).map(fact).collect(),
         creators: source.creators.iter().map(name).collect(),
         ..source.clone()
     }

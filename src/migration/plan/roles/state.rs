@@ -124,6 +124,9 @@ impl Planner {
             Fact::Member { group, member, .. } if usable.contains(member) => {
                 state.excess.insert(group.clone());
             }
+            Fact::OwnsDatabase(role) if usable.contains(role) => {
+                state.excess.insert(quote("pg_database_owner"));
+            }
             Fact::BypassRls(role) if usable.contains(role) => state.has_excess_bypass = true,
             // Without `untorn.change_role`, the daemon cannot revoke a login. The revocation may be
             // the lock-out before a switchover, which must not be held up.

@@ -43,7 +43,13 @@ async fn roles_follow_and_the_administrators_grants_stay() {
 
     drop(blocker);
     source.execute("ALTER ROLE ann LOGIN").await;
-    until_true(&site.replica, "SELECT rolcanlogin FROM pg_roles WHERE rolname = 'ann'").await;
+    let can_log_in = "rolcanlogin FROM pg_roles WHERE rolname = 'ann'";
+    until_true(&site.replica, &format!("SELECT {can_log_in}")).await;
+
+    source.execute("ALTER ROLE ann CONNECTION LIMIT 0").await;
+    until_true(&site.replica, &format!("SELECT NOT {can_log_in}")).await;
+    source.execute("ALTER ROLE ann CONNECTION LIMIT 5").await;
+    until_true(&site.replica, &format!("SELECT {can_log_in}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
