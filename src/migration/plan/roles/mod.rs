@@ -32,7 +32,7 @@ pub use setup::{PrivilegedOwner, Setup, SetupStep};
 pub(crate) use stand_ins::named_roles;
 pub use state::RoleState;
 
-use crate::settings::Settings;
+use crate::settings::{Settings, is_custom};
 use passwords::Passwords;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -165,6 +165,9 @@ pub struct Roles {
     /// Whether the server is one of several applications', whose roles need not agree.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_unrelated: bool,
+    /// At such a server: the roles and names of the applications' settings, which do not follow.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    withheld_settings: BTreeSet<(String, String)>,
     /// At a source: the settings that its expressions run under.
     #[serde(default)]
     settings: Settings,
@@ -346,6 +349,13 @@ impl PolledRoles {
             }
             if self.are_unrelated {
                 roles.is_unrelated = true;
+                for fact in &roles.facts {
+                    if let Fact::Setting { role, name, .. } = fact
+                        && is_custom(name)
+                    {
+                        roles.withheld_settings.insert((role.clone(), name.clone()));
+                    }
+                }
                 roles.facts.retain(|fact| !fact.is_left_to_init());
             }
             self.roles = Some(Arc::new(roles));

@@ -100,22 +100,49 @@ impl Planner {
     /// logins and their groups.
     pub(super) fn differing_settings(&self, usable: &BTreeSet<String>) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
-        for source in self.sources.iter().filter(|source| !source.is_unrelated) {
+        for source in &self.sources {
             let has_users = usable.iter().any(|role| source.is_ordinary(role));
+            let is_used = |role: &str| {
+                if role == PUBLIC {
+                    has_users
+                } else {
+                    source.is_ordinary(role) && self.replica.can_log_in(role)
+                }
+            };
+            if source.is_unrelated {
+                for (role, name) in source.settings_left_out() {
+                    if is_used(role) && !self.replica_has_setting(role, name) {
+                        names.insert(name.to_lowercase());
+                    }
+                }
+                continue;
+            }
+
             let missing = source.facts.difference(&self.replica.facts);
             for fact in missing.chain(self.ledger.followed.difference(&source.facts)) {
                 let Fact::Setting { role, name, .. } = fact else { continue };
-                let is_used = if role == PUBLIC {
-                    has_users
-                } else {
-                    source.has(role) && self.replica.can_log_in(role)
-                };
-                if is_used && self.is_changeable(fact) && !self.is_overridden(fact) {
+                if is_used(role) && self.is_changeable(fact) && !self.is_overridden(fact) {
                     names.insert(name.to_lowercase());
                 }
             }
         }
         names
+    }
+
+    /// Whether a role's sessions at the replica get any value for a setting.
+    fn replica_has_setting(&self, role: &str, name: &str) -> bool {
+        self.replica.setting(role, name).is_some()
+            || self.replica.setting(PUBLIC, name).is_some()
+            || self.replica_settings.server_wide.contains_key(name)
+    }
+}
+
+impl Roles {
+    /// Returns the roles and names of the settings that do not follow from an unrelated source.
+    fn settings_left_out(&self) -> impl Iterator<Item = (&str, &str)> {
+        let stored =
+            self.withheld_settings.iter().map(|(role, name)| (role.as_str(), name.as_str()));
+        stored.chain(self.settings.withheld.iter().map(|name| (PUBLIC, name.as_str())))
     }
 }
 

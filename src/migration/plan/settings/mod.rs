@@ -13,7 +13,7 @@ pub(crate) use statements::as_source;
 use crate::roles::Secret;
 use crate::tokens::unquote;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_core::naming::SchemaMapping;
 use untorn_core::naming::lexer::{paths, tokenize};
 use untorn_pg_client::settings::fixed;
@@ -58,7 +58,7 @@ impl Settings {
         // The translation gives each function a path of its own.
         self.values.remove(SEARCH_PATH);
         // The replica's database is shared with unrelated sources.
-        self.server_wide.clear();
+        self.withheld = std::mem::take(&mut self.server_wide).into_keys().collect();
         if let Some(value) = self.values.get_mut(TEXT_SEARCH)
             && let Some(path) = paths(&tokenize(&value.clone())).first()
             && let [schema, name] = &path.names[..]

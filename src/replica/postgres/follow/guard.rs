@@ -176,7 +176,8 @@ impl Follower {
         }
 
         let remedy = "wait for the migration, or fix the differences that \
-            `untorn verify --schema` lists; for a new owner or role, run `untorn init` again";
+            `untorn verify --schema` lists; for a new owner or role, run `untorn init` again; \
+            for a setting, you can also give it a value at the replica";
         Some(server.problem(Kind::AccessDenied, message).with_remedy(remedy))
     }
 

@@ -214,6 +214,23 @@ async fn a_setting_of_the_server_that_a_policy_reads_follows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_policy_is_closed_while_it_lacks_the_setting_of_a_source_with_its_own_schema() {
+    let policy = "ALTER TABLE docs ENABLE ROW LEVEL SECURITY; INSERT INTO docs VALUES ('a'), ('b');
+        ALTER ROLE ann SET app.barred = 'a'; CREATE POLICY open ON docs
+        USING (tenant IS DISTINCT FROM current_setting('app.barred', true))";
+    let site = Site::start_with(1, &format!("{DOCS}; {policy}"), &["--schema-per-source"]).await;
+    let may_read = "has_table_privilege('ann', oid, 'SELECT') FROM pg_class
+        WHERE relname = 'docs' AND relkind = 'r'";
+    until_true(&site.replica, &format!("SELECT {may_read}")).await;
+
+    site.replica.execute("ALTER ROLE ann LOGIN").await;
+    until_true(&site.replica, &format!("SELECT NOT {may_read}")).await;
+    site.until_trouble("access-denied").await;
+    site.replica.execute("ALTER ROLE ann SET app.barred = 'a'").await;
+    until_true(&site.replica, &format!("SELECT {may_read}")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn copied_passwords_and_their_expiry_follow() {
     let logins =
         "ALTER ROLE ann PASSWORD 'first'; CREATE ROLE bob LOGIN PASSWORD 'first' IN ROLE staff";
