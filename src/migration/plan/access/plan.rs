@@ -16,6 +16,7 @@ use crate::ddl::create_sql;
 use crate::ledger::Ledger;
 use crate::merge::SourceSchemas;
 use crate::object::{Aspect, Facts, Id, Kind, Object, Schema};
+use crate::partitions::mirrors;
 use crate::roles::{PUBLIC, RoleState, named_roles};
 use crate::suspended::is_suspended;
 use crate::tokens::{split_name, tokens};
@@ -66,6 +67,13 @@ struct Holder<'a> {
     object: &'a Object,
 }
 
+/// A table whose rows a parent shows at the replica, but not at one source.
+struct Detachment<'a> {
+    child: &'a str,
+    parent: &'a str,
+    server: &'a str,
+}
+
 /// The inputs of a [`Plan`]. In its methods, `known` is the replica's version of an object, and
 /// `wanted` is a source's.
 pub(super) struct Planner<'a> {
@@ -108,12 +116,15 @@ impl<'a> Planner<'a> {
             .children("")
             .filter(|(id, _)| id.kind != Kind::Extension && self.follows(id));
         let followed: Vec<(&Id, &Object)> = followed.collect();
-        let causes = self.causes(&followed);
+        let detachments = self.detachments(&followed);
+        let causes = self.causes(&followed, &detachments);
 
         let mut plan = Plan {
             suspects: causes.keys().map(|name| (*name).to_owned()).collect(),
             ..Plan::default()
         };
+        // A parent in scope does not bring its children, which would show the cause again.
+        plan.suspects.extend(detachments.iter().map(|detached| detached.child.to_owned()));
         for (id, object) in followed {
             let may_be_closed = shows_rows(id, object) || self.is_made_invoker(id, object);
             let cause = if may_be_closed { causes.get(&*id.name) } else { None };
@@ -123,7 +134,11 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the names of the objects that may show more than a source's do, with the reasons.
-    fn causes(&self, followed: &[(&'a Id, &'a Object)]) -> BTreeMap<&'a str, String> {
+    fn causes(
+        &self,
+        followed: &[(&'a Id, &'a Object)],
+        detachments: &[Detachment<'a>],
+    ) -> BTreeMap<&'a str, String> {
         let mut causes = BTreeMap::new();
         // An outdated view or function also changes what the objects that use it show.
         let mut outdated = Vec::new();
@@ -136,6 +151,14 @@ impl<'a> Planner<'a> {
             }
         }
 
+        // The parent's privileges and policies apply to the rows of its children.
+        for &Detachment { child, parent, server } in detachments {
+            for table in self.replica.lineage(parent) {
+                causes.insert(table, format!("it shows {child}, which is detached at {server}"));
+                outdated.push(table);
+            }
+        }
+
         // Without the ledger, the plan only has to say whether there may be anything to do.
         if self.ledger.is_some() {
             for (user, used) in dependents::of(self.catalog, &outdated) {
@@ -145,6 +168,24 @@ impl<'a> Planner<'a> {
             }
         }
         causes
+    }
+
+    fn detachments(&self, followed: &[(&'a Id, &'a Object)]) -> Vec<Detachment<'a>> {
+        let mut found = Vec::new();
+        for &(table, _) in followed.iter().filter(|(id, _)| id.kind == Kind::Table) {
+            for (id, _) in self.replica.children(&table.name) {
+                let link =
+                    if id.kind == Kind::Parent { Some(id.clone()) } else { mirrors::link_of(id) };
+                let Some(link) = link.filter(|link| self.follows(link)) else { continue };
+                let parent = Id::table(&link.name);
+                for Holder { server, schema, .. } in self.holders(table) {
+                    if schema.has(&parent) && !schema.has(&link) {
+                        found.push(Detachment { child: &table.name, parent: &id.name, server });
+                    }
+                }
+            }
+        }
+        found
     }
 
     fn follows(&self, id: &Id) -> bool {
