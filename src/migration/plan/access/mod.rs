@@ -13,6 +13,7 @@
 //! recognized by their absence from the ledger, which lists the objects that came from a source.
 
 mod dependents;
+mod extensions;
 pub(crate) mod grants;
 mod plan;
 
@@ -84,6 +85,7 @@ fn plan(
         catalog,
         ledger: ledger.as_deref(),
         roles: &sources.roles,
+        published: &sources.published,
         units: OnceCell::new(),
     };
     planner.plan()
@@ -118,7 +120,8 @@ pub(crate) async fn restrict(
         }
 
         let mut planned: Vec<Vec<String>> =
-            plan.restrictions.iter().map(|restriction| restriction.attempts.clone()).collect();
+            plan.requests.iter().map(|statement| vec![statement.clone()]).collect();
+        planned.extend(plan.restrictions.iter().map(|restriction| restriction.attempts.clone()));
         if may_reopen {
             planned.extend(plan.reopenings.iter().map(|statement| vec![statement.clone()]));
         }

@@ -9,10 +9,11 @@
 //! Such a role is called an *unchecked reader*. An object is *followed* if it came from a source,
 //! rather than from the replica's administrator. The parent module runs the planned statements.
 
-use super::dependents;
 use super::grants::{common, covers_view, grants_any, includes};
+use super::{dependents, extensions};
 use crate::catalog::Catalog;
 use crate::ddl::create_sql;
+use crate::goal::Published;
 use crate::ledger::Ledger;
 use crate::merge::SourceSchemas;
 use crate::object::{Aspect, Facts, Id, Kind, Object, Schema};
@@ -40,6 +41,8 @@ pub(super) struct Restriction {
 /// The statements that correct access at the replica, and the findings to report.
 #[derive(Default)]
 pub(super) struct Plan {
+    /// The calls that revoke privileges on extensions' objects, which the replica may lack.
+    pub(super) requests: Vec<String>,
     pub(super) restrictions: Vec<Restriction>,
     /// The statements that remove the policy of tables that are no longer closed.
     pub(super) reopenings: Vec<String>,
@@ -56,7 +59,10 @@ impl Plan {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.restrictions.is_empty() && self.reopenings.is_empty() && self.suspects.is_empty()
+        self.requests.is_empty()
+            && self.restrictions.is_empty()
+            && self.reopenings.is_empty()
+            && self.suspects.is_empty()
     }
 }
 
@@ -85,6 +91,7 @@ pub(super) struct Planner<'a> {
     /// If this is `None`, every object counts as followed.
     pub(super) ledger: Option<&'a Ledger>,
     pub(super) roles: &'a RoleState,
+    pub(super) published: &'a Published,
     /// An index of `catalog` on the names of its units.
     pub(super) units: OnceCell<BTreeMap<&'a str, &'a Schema>>,
 }
@@ -130,7 +137,20 @@ impl<'a> Planner<'a> {
             let cause = if may_be_closed { causes.get(&*id.name) } else { None };
             self.restrict(&mut plan, id, object, cause);
         }
+        self.restrict_extensions(&mut plan);
         plan
+    }
+
+    /// Plans the revocations on extensions' objects. Rows wait only for those on replicated tables.
+    fn restrict_extensions(&self, plan: &mut Plan) {
+        for surplus in extensions::surplus(self.sources, self.replica, self.ledger) {
+            plan.requests.push(surplus.call_sql());
+            if surplus.is_granted && self.published.contains_key(surplus.name) {
+                let attempts = vec![surplus.plain_sql()];
+                let object = Id::table(surplus.name);
+                plan.restrictions.push(Restriction { object, attempts, hides_rows: true });
+            }
+        }
     }
 
     /// Returns the names of the objects that may show more than a source's do, with the reasons.

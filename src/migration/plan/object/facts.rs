@@ -134,6 +134,9 @@ pub(crate) enum Facts {
     /// One privilege on a member of an extension.
     ExtensionPrivilege {
         grantee: String,
+        /// Whether the member is a `SECURITY DEFINER` routine.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_definer: bool,
     },
     /// A role's future objects lack some privileges for that role itself.
     OwnDefaultPrivileges,

@@ -3,7 +3,7 @@ DECLARE
     adopted constant text[] := :adopted;
     -- The applications' own settings that the sources had then. Other names could configure an extension.
     settings constant text[] := :settings;
-    -- A change of a setting or a password continues with its details.
+    -- A change of a setting, a password or an extension's privilege continues with its details.
     action constant text := split_part(change, ' {', 1);
     details constant jsonb := substring(change FROM '[{].*');
     here constant oid := (SELECT oid FROM pg_database WHERE datname = current_database());
@@ -16,6 +16,7 @@ DECLARE
     has_options constant boolean := current_setting('server_version_num')::int >= 160000;
     reach record;
     granted_by regrole;
+    revoked_on text;
 BEGIN
     -- What the group of a membership gives access to, or else the role itself.
     WITH RECURSIVE reached (id) AS (
@@ -36,6 +37,18 @@ BEGIN
         EXECUTE format('GRANT CONNECT ON DATABASE %I TO %s', current_database(), grantee);
     ELSIF change = 'REVOKE CONNECT' THEN
         EXECUTE format('REVOKE CONNECT ON DATABASE %I FROM %s CASCADE', current_database(), grantee);
+    -- The privilege to read from an extension's object. A REVOKE without an effect would still change the catalog.
+    ELSIF action IN ('REVOKE SELECT', 'REVOKE EXECUTE') THEN
+        SELECT description INTO revoked_on
+        FROM (SELECT tableoid, oid, 'TABLE ' || oid::regclass, relacl
+            FROM pg_class WHERE oid = to_regclass(details ->> 'TABLE')
+            UNION ALL SELECT tableoid, oid, 'ROUTINE ' || oid::regprocedure, coalesce(proacl, acldefault('f', proowner))
+            FROM pg_proc WHERE oid = to_regprocedure(details ->> 'ROUTINE')) o (catalog, id, description, acl)
+        JOIN pg_depend ON (classid, objid, deptype) = (catalog, id, 'e'), aclexplode(acl) a (giver, holder, privilege)
+        WHERE holder = CASE role_name WHEN 'PUBLIC' THEN 0 ELSE target::oid END AND action = 'REVOKE ' || privilege;
+        IF FOUND THEN
+            EXECUTE format('%s ON %s FROM %s CASCADE', action, revoked_on, grantee);
+        END IF;
     ELSIF change = 'REVOKE'
         AND (is_followed OR reach.is_followed OR NOT (reach.has_superuser OR reach.has_powers OR reach.has_other_database))
     THEN

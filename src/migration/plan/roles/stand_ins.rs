@@ -111,7 +111,7 @@ impl RoleState {
                 .all(|role| role != self.writer && !self.untorns.contains(role)),
             Kind::Privileges => id.grantee() != self.writer,
             _ => match &object.facts {
-                Facts::ExtensionPrivilege { grantee } => *grantee != self.writer,
+                Facts::ExtensionPrivilege { grantee, .. } => *grantee != self.writer,
                 _ => true,
             },
         });

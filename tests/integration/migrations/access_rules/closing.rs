@@ -124,6 +124,32 @@ async fn a_detached_partition_is_not_read_through_its_former_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_privilege_on_an_extensions_table_is_revoked() {
+    let table = "CREATE EXTENSION citext; CREATE TABLE config (id int PRIMARY KEY);
+        CREATE FUNCTION listed() RETURNS int LANGUAGE sql SECURITY DEFINER AS 'SELECT 1';
+        ALTER EXTENSION citext ADD TABLE config; ALTER EXTENSION citext ADD FUNCTION listed";
+    let grants = "CREATE ROLE ann; CREATE ROLE bob; GRANT SELECT ON config TO ann, bob";
+    let site = Site::start_beside(&format!("{table}; {grants}"), table).await;
+    assert_eq!(count_as(&site.replica, "ann", "config").await, Some(0));
+
+    let revoke = "REVOKE ALL ON config FROM ann; REVOKE ALL ON FUNCTION listed FROM PUBLIC";
+    site.deliver(0, &format!("{revoke}; INSERT INTO config VALUES (1)")).await;
+    assert_eq!(count_as(&site.replica, "ann", "config").await, None);
+    assert_eq!(count_as(&site.replica, "ann", "listed()").await, None);
+    assert_eq!(count_as(&site.replica, "bob", "config").await, Some(1));
+    until_followed(&site.daemon).await;
+
+    // Without the function, the rows wait for an administrator.
+    site.replica.execute("DROP FUNCTION untorn.change_role").await;
+    let arrived = site.commit_logged(0, "REVOKE ALL ON config FROM bob").await;
+    let problem = site.until_trouble("access-exceeded").await;
+    assert!(site.replica.execute(&arrived).await.is_empty());
+    site.replica.execute(problem["sql"].as_str().unwrap()).await;
+    site.replica.until_rows(&arrived).await;
+    assert_eq!(count_as(&site.replica, "bob", "config").await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rows_wait_for_the_lock_if_a_role_needs_no_privilege() {
     let site = Site::start_beside(&format!("{PAY}; GRANT pg_read_all_data TO bob"), "").await;
 
