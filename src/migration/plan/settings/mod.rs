@@ -41,6 +41,9 @@ pub struct Settings {
     /// Those values, by their digests.
     #[serde(skip_serializing)]
     pub(crate) server_wide_values: BTreeMap<String, Secret>,
+    /// The names of those settings instead, if the server has schemas of its own.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) withheld: BTreeSet<String>,
 }
 
 impl Settings {
