@@ -69,17 +69,19 @@ pub(super) fn surplus<'a>(
 
     for (id, object) in replica.of_kind("", Kind::Other) {
         let Some(privilege) = ReadPrivilege::parse(object) else { continue };
-        let is_followed = ledger.is_none_or(|ledger| ledger.has(id));
-        if privilege.is_granted && is_followed && is_revoked(sources, id, privilege.name) {
+        if privilege.is_granted && is_revoked(sources, ledger, id, privilege.name) {
             found.push(privilege);
         }
     }
     found
 }
 
-/// Whether no source has a grant, or one lacks it whose rows are in its table.
-fn is_revoked(sources: &SourceSchemas, grant: &Id, name: &str) -> bool {
+/// Whether the sources from which a grant came lack it, or one whose rows are in its table does.
+fn is_revoked(sources: &SourceSchemas, ledger: Option<&Ledger>, grant: &Id, name: &str) -> bool {
+    let mut lacking = sources.values().filter(|source| !source.has(grant));
+    let Some(ledger) = ledger else { return lacking.next().is_some() };
     let is_table = |id: &Id| id.aspect == Aspect::ExtensionTable && id.name == name;
-    sources.values().all(|source| !source.has(grant))
-        || sources.values().any(|source| !source.has(grant) && source.ids().any(is_table))
+    let is_anywhere = sources.values().any(|source| source.has(grant));
+    (!is_anywhere && ledger.is_superseded(grant, sources))
+        || (ledger.has(grant) && lacking.any(|source| source.ids().any(is_table)))
 }
