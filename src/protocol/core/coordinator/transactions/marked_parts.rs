@@ -8,12 +8,14 @@
 //!
 //! A server's first copy may contain a part whose marker no stream carries. So the copy becomes
 //! visible only once everything is decided up to such a round, taken `parts_within` after the
-//! server's slot was created. Until then, overdue parts are taken to be in the copy.
+//! server's slot was created. A marker does not say which server has a missing part. So the overdue
+//! parts of the transactions that began before that round are taken to be in the copy. Those of
+//! later transactions cannot be, however long the copy takes.
 
 use super::backlog::Progress;
 use super::state::{CommitState, Joining, Marked, MarkerError, StreamRecord};
 use crate::coordinator::Coordinator;
-use crate::coordinator::log::{CLOCKS_UNRELATED, CommitOrder, GuessItem, Item};
+use crate::coordinator::log::{Awaited, CLOCKS_UNRELATED, CommitOrder, GuessItem, Item};
 use crate::limits::{PARTS_WITHIN, WAITING_LISTED};
 use crate::problem::{Kind, Problem, command};
 use crate::record::{HybridTime, OpId, SourceTabletId};
@@ -25,13 +27,15 @@ const TICK_MAX: Duration = Duration::from_secs(1);
 
 type RoundPositions = Vec<(SourceTabletId, OpId)>;
 
-/// How many marked transactions and slots the log had recorded at one point in time. Neither count
-/// ever decreases.
+/// How many marked transactions and slots the log had recorded at one point in time. No count ever
+/// decreases.
 #[derive(Clone, Copy, Debug, Default, Hash, PartialEq)]
 struct ObservedCounts {
     marked: u64,
     /// Slots of servers that rounds include, or once included.
     slots: usize,
+    /// Like `slots`, but also of the joining servers that are still being copied.
+    all_slots: usize,
 }
 
 impl ObservedCounts {
@@ -39,7 +43,11 @@ impl ObservedCounts {
         let counts = |record: &&StreamRecord| {
             record.slot.is_some() && record.joining != Some(Joining::Copying)
         };
-        Self { marked: state.markers.total(), slots: state.streams.iter().filter(counts).count() }
+        Self {
+            marked: state.markers.total(),
+            slots: state.streams.iter().filter(counts).count(),
+            all_slots: state.streams.iter().filter(|record| record.slot.is_some()).count(),
+        }
     }
 }
 
@@ -68,6 +76,10 @@ pub(super) struct PartsTimer {
     passed_slots: usize,
     /// The first round that was passed for that many slots.
     passed_round: RoundPositions,
+    /// The highest count of all slots for which a round was passed.
+    passed_all_slots: usize,
+    /// The number of the last marked transaction when that round was passed.
+    last_near_slots: u64,
     /// Whether a server failed to respond to the last round.
     is_stopped: bool,
     /// The number up to which the missing parts of marked transactions are overdue.
@@ -103,7 +115,9 @@ impl PartsTimer {
         }
         let mut due = state.markers.open().take_while(|(number, _)| *number <= self.due.marked);
         let lacks_parts = self.due.marked > self.overdue && due.next().is_some();
-        self.completed.is_none() && (self.due.slots > self.passed_slots || lacks_parts)
+        let has_new_slot =
+            self.due.slots > self.passed_slots || self.due.all_slots > self.passed_all_slots;
+        self.completed.is_none() && (has_new_slot || lacks_parts)
     }
 
     /// Records that a round was requested. It can confirm only the deadlines that are due by now.
@@ -154,7 +168,18 @@ impl PartsTimer {
             self.passed_slots = observed.slots;
             self.passed_round = positions;
         }
+        if observed.all_slots > self.passed_all_slots {
+            self.passed_all_slots = observed.all_slots;
+            self.last_near_slots = state.markers.total();
+        }
         self.overdue = self.overdue.max(observed.marked);
+    }
+
+    /// Returns the number of the last marked transaction that may have a part from before a slot.
+    fn last_in_copies(&self, state: &CommitState) -> u64 {
+        let is_past_all_slots = state.live_streams().all(|record| record.slot.is_some())
+            && self.passed_all_slots == ObservedCounts::now(state).all_slots;
+        if is_past_all_slots { self.last_near_slots } else { u64::MAX }
     }
 }
 
@@ -204,10 +229,15 @@ impl Coordinator {
         timer.tick(now, ObservedCounts::now(state), within);
         timer.pass_round(state);
 
-        let upto = timer.overdue;
-        let is_copying =
-            state.safe.is_none() || state.live_streams().any(|record| record.joining.is_some());
+        let upto = timer.overdue.min(timer.last_in_copies(state));
+        let joining = state.live_streams().filter(|record| record.joining.is_some());
+        let joining = Vec::from_iter(joining.map(|record| record.name.clone()));
+        let is_copying = state.safe.is_none() || !joining.is_empty();
         if is_copying && state.markers.oldest_open().is_some_and(|oldest| oldest <= upto) {
+            // The other parts may have arrived before the server joined, and so without a hold.
+            for name in joining {
+                self.log.hold_for(now, Awaited::Server(name));
+            }
             self.log.add(now, Item::PartsGivenUp { upto });
         }
         self.skip_ignored_parts(now, within);
