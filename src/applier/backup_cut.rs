@@ -5,19 +5,20 @@
 //! which means that it obtains the WAL's current end. Once the streams have passed the second
 //! marks, the coordinator finds a cut between the two.
 //! `src/protocol/core/coordinator/transactions/backup_cut.rs` explains why such a cut exists.
+//! While it may split a marked or ambiguous transaction, new marks are tried.
 
 use super::leader::{LeaderCommand, LeaderHandle};
 use super::{Inspector, NotLeader};
-use crate::limits::CUT_POLL_INTERVAL;
+use crate::limits::{CUT_POLL_INTERVAL, CUT_RETRY_INTERVAL};
 use crate::pull::StreamContext;
 use futures::future::join_all;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep, timeout_at};
 use untorn_api::leader::LeaderError;
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
-use untorn_core::coordinator::{Coordinator, CutBounds, StartPhase, StreamCut};
-use untorn_core::limits::CUT_TRANSACTIONS_MAX;
+use untorn_core::coordinator::{Coordinator, CutBounds, CutObstacle, StartPhase, StreamCut};
 use untorn_core::record::{HybridTime, OpId, SourceTabletId};
 
 /// Why no cut could be taken.
@@ -35,11 +36,8 @@ pub enum CutError {
     InProgress,
     #[error("{server} restarted during the cut; run the command again")]
     Restarted { server: String },
-    #[error(
-        "more than {CUT_TRANSACTIONS_MAX} multi-server transactions ended during the cut; run the \
-         command again"
-    )]
-    TooManyTransactions,
+    #[error("found no safe cut before --timeout: {0}")]
+    Unsafe(CutObstacle),
     #[error("timed out reading {server} up to the cut; see untorn status, or raise --timeout")]
     TimedOut { server: String },
     /// The error of each server that failed.
@@ -56,8 +54,6 @@ pub struct BackupCut {
     /// The cut contains everything that had committed by this time.
     pub time: HybridTime,
     pub servers: Vec<ServerCut>,
-    /// IDs of marked transactions that the cut contains only in part.
-    pub partial: Vec<String>,
 }
 
 /// One server's part of a [`BackupCut`].
@@ -115,8 +111,7 @@ impl Inspector {
             let lock = timeout_at(deadline, view.cut_lock.lock()).await;
             let _lock = lock.map_err(|_| CutError::InProgress)?;
             let _retention = RetentionGuard(&view.leader);
-            view.leader.send(LeaderCommand::RetainFinished(true)).await;
-            self.cut_between_marks(&servers, deadline).await?
+            self.first_safe_cut(&view.leader, &servers, deadline).await?
         };
         if archived {
             let archives = servers
@@ -126,6 +121,30 @@ impl Inspector {
             collect_results(join_all(archives).await)?;
         }
         Ok(cut)
+    }
+
+    /// Takes cuts until one splits no transaction.
+    async fn first_safe_cut(
+        &self,
+        leader: &LeaderHandle,
+        servers: &[ServerToCut<'_>],
+        deadline: Instant,
+    ) -> Result<BackupCut, CutError> {
+        let mut last_obstacle = None;
+        loop {
+            leader.send(LeaderCommand::RetainFinished(true)).await;
+            match self.cut_between_marks(servers, deadline).await {
+                Err(CutError::Unsafe(obstacle)) if Instant::now() < deadline => {
+                    last_obstacle = Some(obstacle);
+                }
+                // The obstacle has used up the time, not the stream.
+                Err(error @ CutError::TimedOut { .. }) => {
+                    return Err(last_obstacle.map_or(error, CutError::Unsafe));
+                }
+                result => return result,
+            }
+            sleep(CUT_RETRY_INTERVAL).await;
+        }
     }
 
     /// Marks every server's WAL twice, and has the leader find a cut between the two marks.
@@ -154,8 +173,7 @@ impl Inspector {
             upto: upto.position,
         });
         let bounds = servers.iter().map(|server| server.stream).zip(bounds).collect();
-        let cut = self.query(move |coordinator, _| coordinator.backup_cut(&bounds)).await?;
-        let (cut, partial) = cut.ok_or(CutError::TooManyTransactions)?;
+        let cut = self.cut_within(bounds, deadline).await?;
 
         // Both `servers` and `cut` are ordered by stream ID.
         let servers = servers.iter().zip(cut.into_values()).zip(upto);
@@ -164,7 +182,24 @@ impl Inspector {
             cut,
             beyond,
         });
-        Ok(BackupCut { time, servers: servers.collect(), partial })
+        Ok(BackupCut { time, servers: servers.collect() })
+    }
+
+    /// Has the leader find a cut within these bounds, once it knows the outcomes that it needs.
+    async fn cut_within(
+        &self,
+        bounds: BTreeMap<SourceTabletId, CutBounds>,
+        deadline: Instant,
+    ) -> Result<BTreeMap<SourceTabletId, StreamCut>, CutError> {
+        loop {
+            let bounds = bounds.clone();
+            match self.query(move |coordinator, _| coordinator.backup_cut(&bounds)).await? {
+                Err(CutObstacle::Unended { .. }) if Instant::now() < deadline => {
+                    sleep(CUT_RETRY_INTERVAL).await;
+                }
+                result => return result.map_err(CutError::Unsafe),
+            }
+        }
     }
 
     /// Returns every source server, ordered by stream ID.

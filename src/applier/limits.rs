@@ -29,6 +29,10 @@ pub const MARKER_ERRORS_LOGGED: u32 = 1000;
 /// How often `cut` polls the streams' progress. The sooner it finishes, the less is retained.
 pub const CUT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// How long `cut` waits after an unsafe cut. Each attempt commits twice on every server, and must
+/// hit a pause of the application's transactions.
+pub const CUT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// How often positions are polled while readers are waiting for one: a fraction of the time that a
 /// commit takes to become visible.
 pub const POSITIONS_POLL_INTERVAL: Duration = Duration::from_millis(5);

@@ -43,7 +43,7 @@ pub(super) async fn cut(
     Ok(proto::CutResponse {
         time_micros: cut.time.micros(),
         servers: servers.collect(),
-        partial: cut.partial,
+        partial: Vec::new(),
     })
 }
 

@@ -180,7 +180,7 @@ pub use released::{ReleasedItem, SNAPSHOT_VERSION};
 pub use state::State;
 pub use status::{CountsView, StreamView};
 pub use tables::*;
-pub use transactions::backup_cut::{CutBounds, StreamCut};
+pub use transactions::backup_cut::{CutBounds, CutObstacle, StreamCut};
 pub use transactions::explain::{Cause, InvolvedView, TransactionView, Wait};
 pub use transactions::local::{CreateTableError, LocalSettings};
 pub use transactions::skipping::{SkipResult, dispute_remedies};

@@ -5,11 +5,15 @@
 //! instant between the rounds is such a cut, because every branch is prepared before any commits.
 //! So advancing `from` to each missing PREPARE stops before `upto`, and needs nothing that the
 //! streams carry later. It needs no decision either, so it works for every `release` setting.
+//!
+//! Marked and ambiguous transactions (rule "guesses") give no such bound. The cut is only checked
+//! for them, and the caller tries new bounds until it finds a pause.
 
-use super::state::{Branch, Marked, MarkedPart, Transaction};
+use super::state::{Branch, CommitState, Marked, MarkedPart, Transaction};
 use crate::coordinator::Coordinator;
+use crate::problem::command;
 use crate::record::SourceTabletId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The lower and upper bound of a stream's cut position. Both are ends of WAL records.
 #[derive(Clone, Debug)]
@@ -30,50 +34,181 @@ pub struct StreamCut {
     pub commit: Vec<String>,
 }
 
+/// Why some bounds give no safe cut.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CutObstacle {
+    #[error("too many multi-server transactions are waiting or ending; see untorn status")]
+    TooManyTransactions,
+    /// The only obstacle after which the same bounds may give a cut.
+    #[error(
+        "transaction {gid:?} has not ended on every server, and its gid may not be unique; commit \
+         it or roll it back"
+    )]
+    Unended { gid: String },
+    #[error(
+        "marked transaction {name:?} would be split; pause such transactions briefly, or run `{}` \
+         if a part is lost",
+        command("skip", .name)
+    )]
+    Marked { name: String },
+    #[error(
+        "prepared transaction {gid:?} may belong to one that another server has committed under \
+         another gid; end it, pause such transactions briefly, or set source.gid_pattern or \
+         source.independent_gids"
+    )]
+    Unmatched { gid: String },
+    #[error(
+        "the uses of gid {gid:?} overlap; pause them briefly, or set source.gids_reused_in_order"
+    )]
+    Reused { gid: String },
+}
+
 type ByStream<T> = BTreeMap<SourceTabletId, T>;
 
 impl Coordinator {
     /// Starts or stops retaining the evicted transactions that [`Self::backup_cut`] needs. Must be
     /// started before `from` is read.
     pub fn retain_evicted(&mut self, retain: bool) {
-        self.log.agenda().evicted.set_retaining(retain);
+        // A forced transaction may have been evicted before its other parts have committed.
+        let is_forced = self.commits().guesses.forced.is_some();
+        self.log.agenda().evicted.set_retaining(retain && !is_forced);
     }
 
-    /// Returns the earliest cut within the bounds, which every stream must have passed, and the
-    /// marked transactions that it contains only partially. Returns `None` if not all transactions
-    /// were retained.
-    #[must_use]
+    /// Returns the earliest cut within the bounds, which every stream must have passed.
+    ///
+    /// # Errors
+    /// That cut may split a transaction.
     pub fn backup_cut(
         &self,
         bounds: &ByStream<CutBounds>,
-    ) -> Option<(ByStream<StreamCut>, Vec<String>)> {
+    ) -> Result<ByStream<StreamCut>, CutObstacle> {
         let state = self.commits();
-        let retained = self.commits().agenda.evicted.retained()?;
-
-        // A cut can split only a committed transaction that has several branches.
+        let retained = state.agenda.evicted.retained().ok_or(CutObstacle::TooManyTransactions)?;
         let all = retained.two_phase.iter().chain(state.transactions.iter());
-        let committed: Vec<_> =
-            all.filter(|t| t.commit.is_some() && t.branches.len() > 1).collect();
+        let all = Vec::from_iter(all.filter(|t| t.commit.is_some() || !t.doomed));
+
+        let mut committed = all.clone();
+        committed.retain(|t| t.commit.is_some() && t.branches.len() > 1);
         let cut = lowest_cut(&committed, bounds);
 
-        // The parts of a marked transaction commit independently, so the cut is not moved for them.
-        // The caller is only told which of these transactions are split.
-        let partial = retained
-            .marked
-            .iter()
-            .chain(state.markers.undecided())
-            .filter(|marked| is_partial(marked, &cut));
-        let partial = partial.filter_map(|marked| marked.id.clone()).collect();
-        Some((cut, partial))
+        let check = CutCheck { state, bounds, cut: &cut };
+        check.markers(&retained.marked)?;
+        if bounds.len() > 1 {
+            check.unmatched_gids(&all)?;
+            check.reused_gids(&all)?;
+        }
+        check.outcomes(&committed)?;
+        Ok(cut)
     }
 }
 
-/// Whether the cut contains some parts of a marked transaction, but not all.
-fn is_partial(marked: &Marked, cut: &ByStream<StreamCut>) -> bool {
-    let is_inside =
-        |part: &MarkedPart| cut.get(&part.stream).is_none_or(|cut| part.at.term <= cut.position);
-    marked.parts.iter().any(is_inside)
-        && !(marked.is_complete() && marked.parts.iter().all(is_inside))
+/// Checks a cut for the transactions whose branches `lowest_cut` cannot know.
+struct CutCheck<'a> {
+    state: &'a CommitState,
+    bounds: &'a ByStream<CutBounds>,
+    cut: &'a ByStream<StreamCut>,
+}
+
+impl CutCheck<'_> {
+    /// Whether a branch may belong to a transaction that has a commit inside the cut.
+    fn is_early(&self, branch: &Branch) -> bool {
+        self.bounds.get(&branch.stream).is_none_or(|bound| branch.opened.term < bound.upto)
+    }
+
+    /// Returns an early branch whose commit is not inside the cut.
+    fn pending_branch<'t>(&self, transaction: &'t Transaction) -> Option<&'t Branch> {
+        transaction.branches.iter().find(|branch| {
+            self.cut.contains_key(&branch.stream)
+                && self.is_early(branch)
+                && !has_committed(self.cut, branch)
+        })
+    }
+
+    /// Whether a transaction has a commit inside the cut, and a gid that may not be unique.
+    fn has_guessed_commit(&self, transaction: &Transaction) -> bool {
+        transaction.guess.is_some()
+            && transaction.branches.iter().any(|branch| has_committed(self.cut, branch))
+    }
+
+    /// Fails if the cut contains only some parts of a marked transaction. Abandoned parts do not
+    /// count.
+    fn markers(&self, decided: &[Marked]) -> Result<(), CutObstacle> {
+        let is_inside = |part: &MarkedPart| {
+            self.cut.get(&part.stream).is_none_or(|cut| part.at.term <= cut.position)
+        };
+        let has_begun = |marked: &&Marked| marked.parts.iter().any(is_inside);
+        let open = self.state.markers.open().map(|(_, marked)| marked);
+        let all = decided.iter().chain(self.state.markers.undecided());
+        let ending_later = all.filter(|marked| !marked.parts.iter().all(is_inside));
+        match open.chain(ending_later).find(has_begun) {
+            Some(marked) => Err(CutObstacle::Marked { name: marked.name() }),
+            None => Ok(()),
+        }
+    }
+
+    /// Fails if one server has committed a gid that no other has, while another has not yet
+    /// committed such a gid.
+    fn unmatched_gids(&self, all: &[&Transaction]) -> Result<(), CutObstacle> {
+        if self.state.guesses.rules.are_independent {
+            return Ok(());
+        }
+        let mut committers = BTreeSet::new();
+        for transaction in all.iter().filter(|t| self.has_guessed_commit(t)) {
+            let mut early = transaction.branches.iter().filter(|branch| self.is_early(branch));
+            if let (Some(branch), None) = (early.next(), early.next())
+                && branch.label().is_none()
+            {
+                committers.insert(branch.stream);
+            }
+        }
+
+        for transaction in all.iter().filter(|t| t.guess.is_some() || t.commit.is_none()) {
+            if transaction.branches.len() == 1
+                && let Some(branch) = self.pending_branch(transaction)
+                && branch.label().is_none()
+                && committers.iter().any(|stream| *stream != branch.stream)
+            {
+                let gid = transaction.gid_of(branch).into_owned();
+                return Err(CutObstacle::Unmatched { gid });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a gid has several uses, and both a commit inside the cut and a pending branch.
+    fn reused_gids(&self, all: &[&Transaction]) -> Result<(), CutObstacle> {
+        if self.state.guesses.rules.are_reused_in_order {
+            return Ok(());
+        }
+        let mut by_gid: BTreeMap<&[u8], Vec<&Transaction>> = BTreeMap::new();
+        for &transaction in all.iter().filter(|t| t.guess.is_some() || t.commit.is_none()) {
+            by_gid.entry(&transaction.source.id[..]).or_default().push(transaction);
+        }
+        for (gid, uses) in by_gid {
+            if uses.len() > 1
+                && uses.iter().any(|t| self.has_guessed_commit(t))
+                && uses.iter().any(|t| self.pending_branch(t).is_some())
+            {
+                let gid = String::from_utf8_lossy(gid).into_owned();
+                return Err(CutObstacle::Reused { gid });
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if a restore would commit a branch that may belong to another transaction.
+    fn outcomes(&self, committed: &[&Transaction]) -> Result<(), CutObstacle> {
+        for transaction in committed.iter().filter(|t| self.has_guessed_commit(t)) {
+            if transaction.decision.is_none()
+                && !transaction.is_sealed()
+                && let Some(branch) = self.pending_branch(transaction)
+            {
+                let gid = transaction.gid_of(branch).into_owned();
+                return Err(CutObstacle::Unended { gid });
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Advances the cut of all databases of one server to at least this position.

@@ -23,10 +23,10 @@ impl EvictedTransactions {
         self.retained = keep.then(RetainedForCut::default);
     }
 
-    /// Retains a transaction if it has several branches, because only then can a cut split it.
+    /// Retains a transaction if it has or may have several branches, so that a cut can split it.
     pub(super) fn push(&mut self, transaction: &Transaction) {
         if let Some(retained) = self.within_limit()
-            && transaction.branches.len() > 1
+            && (transaction.branches.len() > 1 || transaction.guess.is_some())
         {
             retained.two_phase.push(transaction.clone());
         }

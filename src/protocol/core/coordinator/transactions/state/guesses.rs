@@ -86,7 +86,7 @@ impl Transaction {
     }
 
     /// Whether it is known that a further branch with its gid belongs to another transaction.
-    pub(super) fn is_sealed(&self) -> bool {
+    pub(crate) fn is_sealed(&self) -> bool {
         match self.guess {
             None => false,
             Some(Guess::Settled) => true,
@@ -204,6 +204,8 @@ impl CommitState {
     fn apply_forced(&mut self) {
         let marked = self.markers.total();
         self.guesses.forced = Some(Forced { logged_at: self.position, marked, round: None });
+        // A backup cut can no longer tell which branches belong together.
+        self.agenda.evicted.set_retaining(false);
 
         let committed: Vec<TransactionId> = self.undecided.iter().map(|(_, id)| *id).collect();
         for id in committed {
