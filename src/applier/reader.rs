@@ -109,6 +109,12 @@ fn check_complete(coordinator: &Coordinator, table: String, at: ReadPoint) -> Re
     }
 
     // The remaining checks are for past periods for which the replica has no complete state.
+    if let Some(since) = state.appears_later(&table, position, time) {
+        return Err(NotReady::Incomplete(format!(
+            "the replica has no data as of {time} in {table}: the table was created or first \
+             copied at {since}; specify a later time"
+        )));
+    }
     if let Some((from, until)) = state.parts.holds.around(time) {
         return Err(NotReady::Incomplete(format!(
             "the replica has no consistent state as of {time}: it was held for a copy from \

@@ -19,7 +19,7 @@ use crate::coordinator::transactions::state::{
 use crate::planted::{Bug, planted};
 use crate::record::codec::{self, CodecError};
 use crate::record::{
-    LastCommit, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId,
+    HybridTime, LastCommit, LogPosition, ReplicaTabletId, SourceTabletId, TableId, TransactionId,
 };
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
@@ -130,12 +130,13 @@ struct Version15<'a> {
     scopes: BySource<Arc<Scope>>,
 }
 
-/// Adds the guesses about gids.
+/// Adds the guesses about gids, and when the tables appeared.
 #[derive(Serialize, Deserialize)]
 struct Version16<'a> {
     base: Version15<'a>,
     guesses: Cow<'a, Guesses>,
     by_transaction: BTreeMap<TransactionId, Cow<'a, Guess>>,
+    appeared: Cow<'a, BTreeMap<TableId, (LogPosition, HybridTime)>>,
 }
 
 impl<'a> Version8<'a> {
@@ -301,12 +302,14 @@ impl<'a> Version16<'a> {
             base: Version15::of(state),
             guesses: Cow::Borrowed(&state.commits.guesses),
             by_transaction: guessed.map(|(id, guess)| (id, Cow::Borrowed(guess))).collect(),
+            appeared: Cow::Borrowed(&state.parts.appeared),
         }
     }
 
     fn into_state(self) -> State {
         let mut state = self.base.into_state();
         state.commits.guesses = self.guesses.into_owned();
+        state.parts.appeared = self.appeared.into_owned();
         for (id, guess) in self.by_transaction {
             state.commits.transactions.set_guess(id, guess.into_owned());
         }
@@ -438,7 +441,7 @@ mod tests {
          7401070201000151017301120103050101020108012801a20301010161019a0101ab01013203010217010201\
          05636c6173730107ab010103010506010c0109010102010a03373631010a0135010501001000010103312d37\
          010103332e340116010a01060104170104070102090108",
-        "109dedeb13000000050400000100016100000000000000000001000000000000000000000000000003000105\
+        "10cf22880f000000050400000100016100000000000000000001000000000000000000000000000003000105\
          0801ffffffff0f160101016101620175000001036123320162010162010004010161000001016e0173017600\
          0100010161011e000000000000000000000001010203010006070100010761626f7274656400090a8080a0cb\
          980100010b0c00000000000000010001056368696c64016100000107736b6970706564000001010101016d02\
@@ -448,7 +451,7 @@ mod tests {
          00000138011d3801000101017801320178013401010001751f20010101010170056669727374000001000101\
          7401070201000151017301120103050101020108012801a20301010161019a0101ab01013203010217010201\
          05636c6173730107ab010103010506010c0109010102010a03373631010a0135010501001000010103312d37\
-         010103332e340116010a0106010417010407010209010801000105010000",
+         010103332e340116010a010601041701040701020901080100010501000001162122",
     ];
 
     fn time(time: u64) -> HybridTime {
@@ -473,7 +476,7 @@ mod tests {
     type Change = fn(&mut State);
 
     /// Changes that each set one field, with the version that introduced the field.
-    const CHANGES: [(u8, Change); 20] = [
+    const CHANGES: [(u8, Change); 21] = [
         (8, |state| {
             let joint_commit = JointCommitId { epoch: Epoch(2), number: 3 };
             state.commits.joint_commits.insert(ReplicaTabletId(1), joint_commit);
@@ -574,6 +577,9 @@ mod tests {
             state.apply(&Item::Guess(GuessItem::Rules(rules)));
         }),
         (16, |state| state.apply(&Item::Guess(GuessItem::Forced))),
+        (16, |state| {
+            state.parts.appeared.insert(TableId(22), (LogPosition(33), time(34)));
+        }),
     ];
 
     fn with_one_stream() -> State {

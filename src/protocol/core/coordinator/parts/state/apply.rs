@@ -162,6 +162,12 @@ impl State {
         self.commits.last_time = self.commits.last_time.max(time);
         let table_id = self.tables.get_or_assign_id(table);
         let position = self.commits.position;
+        let mut parts =
+            self.commits.streams.iter().filter_map(|record| self.table_copy(record.stream, table));
+        let is_first = parts.all(|copy| copy.visible_at == LogPosition(0));
+        if is_first && self.commits.commit_order != CommitOrder::CommonClock {
+            self.parts.appeared.insert(table_id, (position, time));
+        }
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.visible_base = Some(base);
             copy.visible_at = position;

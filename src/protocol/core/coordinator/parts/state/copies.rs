@@ -185,6 +185,20 @@ impl State {
         parts.first().map(|(stream, _)| *stream)
     }
 
+    /// Returns the time at which a table appeared, if readers at this position know it but read at
+    /// an earlier time.
+    #[must_use]
+    pub fn appears_later(
+        &self,
+        table: &str,
+        position: LogPosition,
+        time: HybridTime,
+    ) -> Option<HybridTime> {
+        let (id, _) = self.tables.find(table)?;
+        let &(at, since) = self.parts.appeared.get(&id)?;
+        (at <= position && time < since).then_some(since)
+    }
+
     /// Whether readers at this position miss rows of any table that were visible before, and will
     /// be again.
     #[must_use]

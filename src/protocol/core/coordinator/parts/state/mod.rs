@@ -17,7 +17,7 @@ pub(crate) use notes::DROPPED_TABLES;
 pub use removal::Removals;
 
 use crate::coordinator::log::PartNote;
-use crate::record::SourceTabletId;
+use crate::record::{HybridTime, LogPosition, SourceTabletId, TableId};
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, Default, Hash, PartialEq)]
@@ -29,6 +29,9 @@ pub struct PartState {
     pub holds: Holds,
     /// The periods during which the rows of rejoining streams were missing, oldest first.
     pub absences: Vec<Absence>,
+    /// The entry and time at which each table last became visible after it had no part. Snapshots of
+    /// untorn 0.5 lack this.
+    pub(crate) appeared: BTreeMap<TableId, (LogPosition, HybridTime)>,
     /// Removed servers, the rows that they left behind, and dropped tables.
     pub removals: Removals,
     pub incidents: TableIncidents,
