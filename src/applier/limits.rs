@@ -164,6 +164,10 @@ pub const READ_RETRY_TIMEOUT_MS: u64 = 120_000;
 /// Maximum keys requested from a tablet in one call.
 pub const LOCAL_KEYS_AT_ONCE: usize = 4_096;
 
+/// How long a read waits for the table checker to find out whether a server that has stopped
+/// sending the table still has it: several of its ticks.
+pub const UNSENT_REVIEW_WAIT: Duration = Duration::from_secs(1);
+
 /// How long a read waits for safe time to reach a copy that has just become visible.
 pub const VISIBLE_COPY_TIMEOUT: Duration = Duration::from_secs(5);
 

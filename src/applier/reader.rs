@@ -11,7 +11,7 @@ use super::ScanAt;
 use super::leader::LeaderHandle;
 use super::read_state::{ReadState, SchemaVersions};
 use super::tablets::{Tablet, Tablets};
-use crate::limits::{READ_RETRY_TIMEOUT_MS, VISIBLE_COPY_TIMEOUT};
+use crate::limits::{READ_RETRY_TIMEOUT_MS, UNSENT_REVIEW_WAIT, VISIBLE_COPY_TIMEOUT};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -78,6 +78,8 @@ pub enum NotReady {
     },
     #[error("table {table} is being copied from {stream} and is not visible yet")]
     Copying { table: String, stream: String },
+    #[error("table {table} lacks the rows of {stream}, which has not sent them; see untorn status")]
+    Unsent { table: String, stream: String },
     /// The replica lacks rows at that time. The message says why.
     #[error("{0}")]
     Incomplete(String),
@@ -106,6 +108,12 @@ fn check_complete(coordinator: &Coordinator, table: String, at: ReadPoint) -> Re
         return Err(NotReady::Incomplete(format!(
             "table {table} was dropped or renamed at the source, or is no longer replicated"
         )));
+    }
+    // A PostgreSQL replica marks such tables itself (rule "unreadable").
+    if !coordinator.is_read_directly()
+        && let Some(stream) = state.unsent_part(&table, position)
+    {
+        return Err(NotReady::Unsent { stream: state.stream_name(stream).to_owned(), table });
     }
 
     // The remaining checks are for past periods for which the replica has no complete state.
@@ -162,7 +170,12 @@ impl LeaderHandle {
             let at_the_end = ReadPoint { position: LogPosition(u64::MAX), ..reader.latest()? };
             let should_wait =
                 may_wait && refusal.is_transient() && started_at.elapsed() < VISIBLE_COPY_TIMEOUT;
-            if !should_wait || self.check_readable(table, at_the_end).await.is_err() {
+            // The table checker may be about to find that the server has dropped the table.
+            let is_under_review = matches!(refusal, NotReady::Unsent { .. })
+                && started_at.elapsed() < UNSENT_REVIEW_WAIT;
+            if !should_wait
+                || !is_under_review && self.check_readable(table, at_the_end).await.is_err()
+            {
                 return Err(refusal);
             }
             tokio::time::sleep(READ_RETRY_DELAY).await;

@@ -12,6 +12,7 @@
 mod compare;
 mod guard;
 mod incidents;
+mod unlogged;
 
 pub(crate) use guard::guard_known_tables;
 
@@ -32,6 +33,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
+use unlogged::UnloggedTables;
 use untorn_api::leader::StreamState;
 use untorn_api::tablet::schema::{Freshness, ReplicaSchema};
 use untorn_core::coordinator::{Coordinator, Mappings, TableCopy, TableIncident};
@@ -215,6 +217,8 @@ pub(super) struct TableChecker {
     /// The dropped tables whose rows this task has asked the replica to delete, each with the log
     /// position of that request.
     deletions: Vec<(OpenIncident, LogPosition)>,
+    /// By stream name.
+    unlogged: BTreeMap<String, UnloggedTables>,
     guard: WriteGuard,
 }
 
@@ -237,6 +241,7 @@ impl TableChecker {
             lagging_since: BTreeMap::new(),
             checked_at: Instant::now(),
             deletions: Vec::new(),
+            unlogged: BTreeMap::new(),
             guard: WriteGuard::default(),
         }
     }
@@ -365,6 +370,7 @@ impl TableChecker {
             return Ok(());
         }
 
+        self.report_unlogged_tables().await?;
         let logged = self.query(LoggedTables::of).await?;
         let log_changed = logged != self.logged;
         // A copy that is not visible on the replica yet is checked again as soon as it is.

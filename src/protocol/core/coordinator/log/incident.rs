@@ -19,4 +19,6 @@ pub enum IncidentItem {
     PartialClosed,
     /// A partially visible transaction needs no more attention.
     PartialAccepted { transaction: String },
+    /// A stream's server has a table that it cannot send, and that other servers send.
+    Unsent { stream: SourceTabletId, table: String },
 }

@@ -16,6 +16,30 @@ impl Coordinator {
         self.log.promise(())
     }
 
+    /// Opens an incident for each of a server's unlogged `tables` that other servers send. A closed
+    /// one is opened again only for the tables in `created`.
+    pub fn handle_unlogged_tables(
+        &mut self,
+        now: HybridTime,
+        stream: SourceTabletId,
+        tables: &[String],
+        created: &[String],
+    ) -> Promise<()> {
+        for table in tables {
+            let state = self.state();
+            let has_part = |stream| state.table_copy(stream, table).is_some();
+            let is_sent_by_others = state.head(stream).is_some()
+                && !has_part(stream)
+                && state.live_streams().any(|record| has_part(record.stream));
+            let incident = state.parts.incidents.tables.get(&(stream, table.clone()));
+            let is_known = incident.is_some_and(|known| known.is_open || !created.contains(table));
+            if is_sent_by_others && !is_known {
+                self.handle_incident(now, IncidentItem::Unsent { stream, table: table.clone() });
+            }
+        }
+        self.log.promise(())
+    }
+
     /// Records that the replica omits a transaction which it has rejected, and which wrote to these
     /// tables.
     pub fn handle_skipped_at_replica(

@@ -42,6 +42,11 @@ impl State {
             Item::Published { stream, table } => {
                 // The table is back in the publication. A copy request does not show that, because
                 // a lagging stream also requests copies of tables that have since left it.
+                if let Some(left_at) = self.parts.incidents.unsent_since(*stream, &table.name)
+                    && let Some((id, _)) = self.tables.find(&table.name)
+                {
+                    self.parts.appeared.insert(id, (left_at, HybridTime::MAX));
+                }
                 self.parts.incidents.end(*stream, &table.name, TableEvent::is_left);
                 self.table_copy_mut(*stream, &table.name);
             }
@@ -64,6 +69,10 @@ impl State {
 
             Item::Incident(IncidentItem::Skipped { transaction, tables }) => {
                 self.record_skipped(transaction, tables)
+            }
+            Item::Incident(IncidentItem::Unsent { stream, table }) => {
+                let event = TableEvent::Left { was_visible: false };
+                self.parts.incidents.record(*stream, table, event, self.commits.position);
             }
             Item::Incident(IncidentItem::TableClosed { stream, table }) => {
                 self.parts.incidents.relations.remove(&(*stream, table.clone()));
@@ -167,6 +176,13 @@ impl State {
         let is_first = parts.all(|copy| copy.visible_at == LogPosition(0));
         if is_first && self.commits.commit_order != CommitOrder::CommonClock {
             self.parts.appeared.insert(table_id, (position, time));
+        }
+        let is_completed = self.uncopied_parts(table).eq([stream]);
+        if let Some((_, since)) = self.parts.appeared.get_mut(&table_id)
+            && *since == HybridTime::MAX
+            && is_completed
+        {
+            *since = time;
         }
         if let Some(copy) = self.table_copy_mut(stream, table) {
             copy.visible_base = Some(base);

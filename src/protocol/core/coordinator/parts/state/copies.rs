@@ -196,7 +196,33 @@ impl State {
     ) -> Option<HybridTime> {
         let (id, _) = self.tables.find(table)?;
         let &(at, since) = self.parts.appeared.get(&id)?;
-        (at <= position && time < since).then_some(since)
+        (at <= position && time < since && since < HybridTime::MAX).then_some(since)
+    }
+
+    /// Returns the streams whose part of a table has never been visible, except joining ones.
+    pub(super) fn uncopied_parts(&self, table: &str) -> impl Iterator<Item = SourceTabletId> {
+        let joined = self.live_streams().filter(|record| record.joining.is_none());
+        joined.map(|record| record.stream).filter(move |stream| {
+            self.table_copy(*stream, table).is_some_and(|copy| copy.visible_at == LogPosition(0))
+        })
+    }
+
+    /// Returns a stream whose rows readers at this position lack, because its server may have the
+    /// table, but does not send it or has only just begun to.
+    #[must_use]
+    pub fn unsent_part(&self, table: &str, position: LogPosition) -> Option<SourceTabletId> {
+        for record in self.live_streams() {
+            let since = self.parts.incidents.unsent_since(record.stream, table);
+            if since.is_some_and(|since| since <= position) {
+                return Some(record.stream);
+            }
+        }
+        let (id, _) = self.tables.find(table)?;
+        let &(at, since) = self.parts.appeared.get(&id)?;
+        if at > position || since < HybridTime::MAX {
+            return None;
+        }
+        self.uncopied_parts(table).next()
     }
 
     /// Whether readers at this position miss rows of any table that were visible before, and will

@@ -77,6 +77,12 @@ impl TableIncidents {
         self.tables.get(&(stream, table.to_owned())).map(|incident| &incident.event)
     }
 
+    /// Returns the entry since which a stream does not send a table, unless that is accepted.
+    pub(super) fn unsent_since(&self, stream: SourceTabletId, table: &str) -> Option<LogPosition> {
+        let incident = self.tables.get(&(stream, table.to_owned()))?;
+        (incident.is_open && incident.event.is_left()).then_some(incident.position)
+    }
+
     /// Forgets the incidents of a stream that leaves. One that will rejoin keeps its unpublished
     /// tables for [`State::inherit_unpublished`].
     pub(super) fn remove_stream(&mut self, stream: SourceTabletId, will_rejoin: bool) {

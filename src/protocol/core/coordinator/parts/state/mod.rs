@@ -29,8 +29,9 @@ pub struct PartState {
     pub holds: Holds,
     /// The periods during which the rows of rejoining streams were missing, oldest first.
     pub absences: Vec<Absence>,
-    /// The entry and time at which each table last became visible after it had no part. Snapshots of
-    /// untorn 0.5 lack this.
+    /// The entry and time at which each table last became visible after it had no part, or an
+    /// unsent one. The time is `MAX` while such a part awaits its copy. Snapshots of untorn 0.5 lack
+    /// this.
     pub(crate) appeared: BTreeMap<TableId, (LogPosition, HybridTime)>,
     /// Removed servers, the rows that they left behind, and dropped tables.
     pub removals: Removals,

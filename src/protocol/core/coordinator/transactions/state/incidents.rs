@@ -81,7 +81,9 @@ impl CommitState {
             IncidentItem::Resumed { stream } => {
                 self.incidents.rewound.remove(stream);
             }
-            IncidentItem::Skipped { .. } | IncidentItem::TableClosed { .. } => {}
+            IncidentItem::Skipped { .. }
+            | IncidentItem::TableClosed { .. }
+            | IncidentItem::Unsent { .. } => {}
             IncidentItem::PartialClosed => self.incidents.close_partials(),
             IncidentItem::PartialAccepted { transaction } => {
                 self.incidents.accept_partial(transaction)
