@@ -91,6 +91,8 @@ pub enum KeyKind {
     Volatile = 33,
     /// The mark of a key under which several streams have a row, by table and key.
     Duplicate = 34,
+    /// The time before which a table may have had different rows with one key, by table.
+    DuplicatesUntil = 35,
     /// What a PostgreSQL replica knows about a source server's schema, by server name, kind and ID.
     SchemaRecord = 40,
     /// A record of the tablet's WAL, by index.
@@ -460,6 +462,14 @@ pub fn duplicate(table: TableId, row: &[u8]) -> Vec<u8> {
     let mut out = key(KeyKind::Duplicate, 4 + row.len());
     out.extend(table.0.to_be_bytes());
     out.extend(row);
+    out
+}
+
+/// See [`KeyKind::DuplicatesUntil`].
+#[must_use]
+pub fn duplicates_until(table: TableId) -> Vec<u8> {
+    let mut out = key(KeyKind::DuplicatesUntil, 4);
+    out.extend(table.0.to_be_bytes());
     out
 }
 

@@ -294,6 +294,16 @@ pub async fn lets_a_key_have_one_writer(rig: Rig) {
     let visible =
         [("a", "second"), ("b", "second"), ("c", "second"), ("m", "2"), ("n", "2"), ("own", "2")];
     assert_eq!(rig.rows(LogPosition(9), LATEST).await, pairs(&visible));
+
+    // A read at an earlier time fails only while two rows had one key, also after a restart.
+    rig.tablet().sync().await.unwrap();
+    rig.resume().await;
+    for (time, has_duplicates) in [(40, false), (50, true), (60, false), (80, true), (90, false)] {
+        let past = request(LogPosition(9), Time(time));
+        let read = rig.tablet().read(past.clone()).await;
+        assert_eq!(matches!(read, Err(TabletError::Refused(_))), has_duplicates, "{time}");
+        assert_eq!(rig.tablet().read_packed(past).await.is_err(), has_duplicates, "{time}");
+    }
 }
 
 /// During a hold, a move's insert may precede the old stream's insert and delete. That stream must

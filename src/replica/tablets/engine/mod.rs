@@ -164,7 +164,13 @@ impl<S: Store> TabletLeader for Engine<S> {
         self.wait_until_received(request.at.position).await?;
         self.shared.check_readable(request.table)?;
         let is_scan = request.key.is_none();
-        self.read_on_reader(is_scan, move |shared| read::page(shared, &request, None)).await
+        self.read_on_reader(is_scan, move |shared| {
+            let page = read::page(shared, &request, None)?;
+            let last = page.more_after.as_ref().map(|key| &key.0[..]);
+            read::check_past_duplicates(shared, &request, last)?;
+            Ok(page)
+        })
+        .await
     }
 
     async fn read_packed(&self, request: ReadRequest) -> Result<PackedRows> {
@@ -176,7 +182,13 @@ impl<S: Store> TabletLeader for Engine<S> {
             return Ok(page);
         }
         let is_scan = request.key.is_none();
-        self.read_on_reader(is_scan, move |shared| read::packed(shared, &request)).await
+        self.read_on_reader(is_scan, move |shared| {
+            let page = read::packed(shared, &request)?;
+            let last = page.last().filter(|_| page.more).map(|row| row.key);
+            read::check_past_duplicates(shared, &request, last)?;
+            Ok(page)
+        })
+        .await
     }
 
     async fn store_local(&self, batch: LocalBatch) -> Result {

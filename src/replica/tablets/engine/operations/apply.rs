@@ -23,6 +23,18 @@ use untorn_core::coordinator::{Applied, Decided, TableSwitch, Work};
 use untorn_core::planted::{Bug, planted};
 use untorn_core::record::{BranchId, HybridTime, Key, ReplicaTabletId, SourceTabletId, TableId};
 
+/// Returns the time at which a decision changes the rows of replicated tables, if it does.
+fn time_of_change(work: &Work) -> Option<HybridTime> {
+    match work {
+        Work::Commit { time, .. }
+        | Work::TableSwitch {
+            switch: TableSwitch::Visible { time, .. } | TableSwitch::Hidden { time },
+            ..
+        } => Some(*time),
+        _ => None,
+    }
+}
+
 impl<S: Store> TabletState<S> {
     /// Applies a batch of decisions, and returns how far the tablet has come. A large local
     /// transaction may make it stop before the batch's end.
@@ -77,8 +89,14 @@ impl<S: Store> TabletState<S> {
         // large local transaction.
         let wal_before = self.partly_applied.map_or(self.wal.at(), |part| part.wal_before);
         let mut step = Step::default();
+        let last_time = batch.work.iter().rev().find_map(|decided| time_of_change(&decided.work));
         for decided in &batch.work {
             self.apply_decision(&mut step, decided, batch)?;
+            if let Some(until) = last_time
+                && !self.copies.is_staging()
+            {
+                self.distrust_past_rows(&mut step, until)?;
+            }
             self.write_step_if_full(&mut step)?;
         }
         self.check_duplicates(&mut step)?;

@@ -5,7 +5,7 @@ use crate::engine::parts::duplicates::{DIFFERENT, Difference, EQUAL, Unchecked};
 use crate::engine::parts::keyspace::version_key;
 use crate::engine::parts::step::Step;
 use crate::engine::state::TabletState;
-use crate::format::{StoredVersion, decode, decode_row};
+use crate::format::{StoredVersion, decode, decode_row, encode};
 use crate::keys::{self, VersionKey};
 use crate::store::{Read, Space, Store};
 use std::collections::BTreeMap;
@@ -15,6 +15,18 @@ use untorn_core::mvcc::{Chain, Offer};
 use untorn_core::record::{HybridTime, Key, LogPosition, Row, SourceTabletId, TableId};
 
 impl<S: Store> TabletState<S> {
+    /// Makes reads before `until` compare the rows of the tables that have to be checked.
+    pub(crate) fn distrust_past_rows(&self, step: &mut Step, until: HybridTime) -> Result {
+        for table in self.duplicates.unchecked_tables() {
+            let mut times = self.shared.duplicates_until.write();
+            if times.get(&table).is_none_or(|known| *known < until) {
+                step.batch.put(Space::Undecided, keys::duplicates_until(table), encode(&until)?);
+                times.insert(table, until);
+            }
+        }
+        Ok(())
+    }
+
     /// Checks the keys that a batch may have concerned. This must precede the batch's last step,
     /// after which readers see it.
     pub(crate) fn check_duplicates(&mut self, step: &mut Step) -> Result {
@@ -71,7 +83,8 @@ impl<S: Store> TabletState<S> {
         if rows.len() < 2 {
             step.batch.delete(Space::Undecided, mark);
         } else {
-            let are_equal = rows.windows(2).all(|pair| self.are_equal(table, &pair[0], &pair[1]));
+            let are_equal =
+                rows.windows(2).all(|pair| self.schemas.are_equal(table, &pair[0], &pair[1]));
             let value = if are_equal { EQUAL } else { DIFFERENT };
             step.batch.put(Space::Undecided, mark, value.to_vec());
         }
@@ -109,21 +122,6 @@ impl<S: Store> TabletState<S> {
             }
         }
         Ok(rows)
-    }
-
-    /// Whether two rows agree in the columns that both have.
-    fn are_equal(&self, table: TableId, one: &Row, other: &Row) -> bool {
-        let schema_of = |row: &Row| self.schemas.get(table, Some(row.schema_version));
-        let (Some(schema), Some(other_schema)) = (schema_of(one), schema_of(other)) else {
-            return one.cells == other.cells;
-        };
-        for (column, cell) in schema.columns.iter().zip(&one.cells) {
-            let index = other_schema.columns.iter().position(|it| it.name == column.name);
-            if index.and_then(|index| other.cells.get(index)).is_some_and(|other| other != cell) {
-                return false;
-            }
-        }
-        true
     }
 
     /// Tells readers whether any of a table's marks shows a difference.

@@ -5,14 +5,18 @@
 //!
 //! A write that may concern such a key marks it as unchecked, in the same step. At the end of the
 //! batch, `operations/duplicates.rs` compares the rows, and corrects or deletes the mark.
+//!
+//! Marks describe only the current rows. A read at a time before a table's last check compares the
+//! rows itself (`read.rs`).
 
 use super::keyspace::{damaged, scan};
+use crate::format::decode;
 use crate::keys::{self, KeyKind, KeyReader};
 use crate::limits::UNCHECKED_KEYS_MAX;
 use crate::store::{Space, Store, StoreBatch};
 use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::tablet::Result;
-use untorn_core::record::{SourceTabletId, TableId};
+use untorn_core::record::{HybridTime, SourceTabletId, TableId};
 
 /// The values of a mark.
 pub(crate) const EQUAL: &[u8] = &[0];
@@ -105,6 +109,10 @@ impl Duplicates {
         self.unchecked.insert(table, Unchecked::All);
     }
 
+    pub(crate) fn unchecked_tables(&self) -> impl Iterator<Item = TableId> {
+        self.unchecked.keys().copied()
+    }
+
     /// Returns a table that has to be checked, and counts it as checked.
     pub(crate) fn take_unchecked(&mut self) -> Option<(TableId, Unchecked)> {
         self.unchecked.pop_first()
@@ -118,4 +126,16 @@ impl Duplicates {
             self.tables.remove(&table);
         }
     }
+}
+
+/// Reads the time before which each table may have had different rows with one key.
+pub(crate) fn recover_times<S: Store>(store: &S) -> Result<BTreeMap<TableId, HybridTime>> {
+    let mut times = BTreeMap::new();
+    for entry in scan(store, KeyKind::DuplicatesUntil) {
+        let (key, value) = entry?;
+        let table = KeyReader(&key.as_ref()[1..]).u32().ok_or_else(|| damaged("duplicate"))?;
+        let time: HybridTime = decode("the time of duplicates", value.as_ref())?;
+        times.insert(TableId(table), time);
+    }
+    Ok(times)
 }

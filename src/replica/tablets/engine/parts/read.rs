@@ -6,6 +6,7 @@
 
 use super::keyspace::version_key;
 use super::page_cache::{RowReader, Scan, ScanOutput};
+use super::schemas::Schemas;
 use super::shared::Shared;
 use super::{local_read, read_history};
 use crate::format::{StoredVersion, decode, decode_row};
@@ -90,6 +91,48 @@ pub(crate) fn page_of_each_stream<S: Store>(
     Ok(page.page)
 }
 
+/// Fails if two streams had different rows with one of a page's keys at its read point (rule "no
+/// choice"). `last` is the page's last key, if more rows follow.
+pub(crate) fn check_past_duplicates<S: Store>(
+    shared: &Shared<S>,
+    request: &ReadRequest,
+    last: Option<&[u8]>,
+) -> Result {
+    let table = request.table;
+    if request.history || !shared.may_have_had_duplicates(table, request.at.time) {
+        return Ok(());
+    }
+    let mut request = request.clone();
+    loop {
+        let page = page_of_each_stream(shared, &request)?;
+        let same_key = page.rows.windows(2).filter(|pair| pair[0].key == pair[1].key);
+        let unlike = Vec::from_iter(same_key.filter(|pair| pair[0].row != pair[1].row));
+        if !unlike.is_empty() {
+            let schemas = Schemas::recover(&shared.store)?;
+            for pair in unlike {
+                if let (Some(one), Some(other)) = (&pair[0].row, &pair[1].row)
+                    && !schemas.are_equal(table, one, other)
+                {
+                    let message = format!(
+                        "several sources had a row with key {:?} in table {} at {}; read at a \
+                         later time",
+                        pair[0].key,
+                        schemas.name(table),
+                        request.at.time
+                    );
+                    return Err(TabletError::Refused(message.into()));
+                }
+            }
+        }
+        match page.more_after {
+            Some(after) if last.is_none_or(|last| after.0[..] < *last) => {
+                request.after = Some(after);
+            }
+            _ => return Ok(()),
+        }
+    }
+}
+
 /// Like [`page`], but returns packed rows and does not support history reads.
 pub(crate) fn packed<S: Store>(shared: &Shared<S>, request: &ReadRequest) -> Result<PackedRows> {
     let ReadRequest { table, at, key, after, history, max_bytes } = request.clone();
@@ -136,9 +179,10 @@ pub(crate) fn cached<S>(shared: &Shared<S>, request: &ReadRequest) -> Option<Pac
         return None;
     }
 
-    // A read before the horizon is left to the uncached path, which reports the error.
+    // A read before the horizon is left to the uncached path, which reports the error. So is one
+    // that must compare rows.
     let is_retained = horizon.position <= at.position && horizon.time <= at.time;
-    if !is_retained {
+    if !is_retained || shared.may_have_had_duplicates(table, at.time) {
         return None;
     }
 

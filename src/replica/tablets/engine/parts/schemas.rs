@@ -77,6 +77,21 @@ impl Schemas {
         self.get(table, None).map_or_else(|| table.to_string(), |schema| schema.name.clone())
     }
 
+    /// Whether two rows agree in the columns that both have.
+    pub(crate) fn are_equal(&self, table: TableId, one: &Row, other: &Row) -> bool {
+        let schema_of = |row: &Row| self.get(table, Some(row.schema_version));
+        let (Some(schema), Some(other_schema)) = (schema_of(one), schema_of(other)) else {
+            return one.cells == other.cells;
+        };
+        for (column, cell) in schema.columns.iter().zip(&one.cells) {
+            let index = other_schema.columns.iter().position(|it| it.name == column.name);
+            if index.and_then(|index| other.cells.get(index)).is_some_and(|other| other != cell) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Fills unchanged cells from an earlier row, matching columns by name. Cells that are
     /// unchanged in that row too stay unchanged.
     pub(crate) fn fill_cells(

@@ -7,7 +7,7 @@
 use super::alterations::Alterations;
 use super::chunks::each_in_chunk;
 use super::copies::parse_part;
-use super::duplicates::Difference;
+use super::duplicates::{Difference, recover_times};
 use super::histories::Histories;
 use super::keyspace::{damaged, scan};
 use super::local_read::LocalReadLimits;
@@ -46,6 +46,9 @@ pub(crate) struct Shared<S> {
     /// The tables in which several streams have different rows with one key. The worker adds each
     /// *before* `received` passes the decision that causes that.
     pub(crate) differences: RwLock<BTreeMap<TableId, Difference>>,
+    /// The time before which each table may have had such rows. The worker advances it *before* it
+    /// removes the table from `differences`.
+    pub(crate) duplicates_until: RwLock<BTreeMap<TableId, HybridTime>>,
     /// The oldest retained read point. The worker advances it *before* it deletes older versions.
     horizon: RwLock<ReadPoint>,
     /// The counterpart of `horizon` for local tables.
@@ -71,6 +74,12 @@ impl<S> Shared<S> {
             }
             None => Ok(()),
         }
+    }
+
+    /// Whether a table may have had different rows with one key at this time, although it has none
+    /// now.
+    pub(crate) fn may_have_had_duplicates(&self, table: TableId, time: HybridTime) -> bool {
+        self.duplicates_until.read().get(&table).is_some_and(|until| time < *until)
     }
 
     pub(crate) fn runs(&self) -> MutexGuard<'_, Runs> {
@@ -128,6 +137,7 @@ impl<S: Store> Shared<S> {
             truncations: RwLock::new(Arc::new(recover_truncations(store)?)),
             horizon: RwLock::new(ReadPoint { position, time }),
             differences: RwLock::default(),
+            duplicates_until: RwLock::new(recover_times(store)?),
             local_limits: RwLock::default(),
             volatile: Mutex::default(),
             runs: Mutex::new(runs),
