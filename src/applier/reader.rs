@@ -38,6 +38,8 @@ pub struct Reader {
     pub(super) tablets: Tablets,
     /// Used only to learn of the tablets' failures.
     pub(super) queues: Arc<[Arc<super::tablets::ApplyQueue>]>,
+    /// When the table checker last found that a source's catalog had changed.
+    pub(super) catalog_changed_at: watch::Sender<HybridTime>,
 }
 
 /// Why there is no read point.

@@ -175,7 +175,12 @@ impl LocalLeader {
         let mut task = JoinSet::new();
         task.spawn(leader_task.run());
 
-        let reader = Reader { read_state, tablets: tablets.clone(), queues: all_queues[..].into() };
+        let reader = Reader {
+            read_state,
+            tablets: tablets.clone(),
+            queues: all_queues[..].into(),
+            catalog_changed_at: watch::Sender::new(host.clock.now()),
+        };
         let view = LeaderView {
             local: LocalTables::new(local_shared, leader.clone(), reader.clone(), router, mapped),
             leader,

@@ -34,6 +34,7 @@ use super::{Reader, ScanAt};
 use ::metrics::gauge;
 use context::LocalContext;
 use std::sync::Arc;
+use tokio::sync::watch;
 use untorn_api::metrics::{LOCAL_OPEN, LOCAL_WRITE_BYTES};
 use untorn_api::tablet::change_log::ChangeLog;
 use untorn_api::tablet::{TrimStep, Trimmed};
@@ -63,6 +64,12 @@ impl LocalTables {
     #[must_use]
     pub fn settings(&self) -> &LocalSettings {
         &self.0.shared.settings
+    }
+
+    /// Subscribes to the time at which a poll last found a source's catalog changed.
+    #[must_use]
+    pub fn catalog_changes(&self) -> watch::Receiver<HybridTime> {
+        self.0.reader.catalog_changed_at.subscribe()
     }
 
     /// Returns the local tables, ordered by name.

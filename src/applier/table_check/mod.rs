@@ -361,6 +361,9 @@ impl TableChecker {
         self.refresh_definitions().await?;
         let SourceChanges { has_new_reading, is_redefined } =
             SourceChanges::between(&before, &self.definitions);
+        if is_redefined {
+            self.view.reader.catalog_changed_at.send_replace(self.clock.now());
+        }
 
         // Most ticks end here, because the publications are read far less often.
         let is_due = self.pace().polls_fast(self.clock.now())

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use std::sync::Arc;
+use tokio::sync::watch;
 use untorn_control::admin::scan::ScanAt;
 pub use untorn_core::local::Savepoint;
 use untorn_core::record::{HybridTime, Key, TableId};
@@ -124,6 +125,9 @@ pub trait Database: Send + Sync {
     fn tables(&self) -> Vec<Arc<Table>>;
 
     fn table(&self, schema: &str, name: &str) -> Option<Arc<Table>>;
+
+    /// Subscribes to the time at which a source's catalog was last found to have changed.
+    fn catalog_changes(&self) -> watch::Receiver<HybridTime>;
 
     /// Begins a transaction and fixes its snapshot: replicated tables are read at `at`, and local
     /// tables as they are now, or at `at` if that is an explicit time. The call is cheap. Dropping

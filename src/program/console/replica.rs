@@ -17,6 +17,7 @@ use futures::stream::{BoxStream, StreamExt, try_unfold};
 use rand::RngExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use tokio::sync::watch;
 use untorn_api::tablet::KeyRange;
 use untorn_applier::ScanAt;
 use untorn_applier::local::{
@@ -24,7 +25,7 @@ use untorn_applier::local::{
 };
 use untorn_control::admin::Inspect;
 use untorn_core::local::{LocalError, LocalLayout, Reason};
-use untorn_core::record::{Key, LocalColumn, PackedRows, split_table_name, table_name};
+use untorn_core::record::{HybridTime, Key, LocalColumn, PackedRows, split_table_name, table_name};
 
 /// The name of the hidden key column.
 const HIDDEN_KEY: &str = "untorn_row";
@@ -142,6 +143,10 @@ impl Database for Replica {
             table = self.tables.named(name);
         }
         table.as_ref().map(describe_table)
+    }
+
+    fn catalog_changes(&self) -> watch::Receiver<HybridTime> {
+        self.tables.catalog_changes()
     }
 
     fn begin(&self, at: ScanAt) -> Result<Arc<dyn Transaction>> {

@@ -247,16 +247,24 @@ impl Invocation {
         );
 
         let env = Env::new(caller, parameters, self.engine.memory);
+        let mut read_point = None;
         let transaction = match &self.compiled.as_of {
             Some(time) if self.compiled.reads_tables() => {
                 let at = env.value(time)?.text().parse::<ScanAt>().map_err(|error| {
                     SqlError::new(SqlState::INVALID_DATETIME_FORMAT, "invalid time in AS OF")
                         .with_hint(error.to_string())
                 })?;
+                read_point = Some(at);
                 Some(worker.block_on_runtime(async { self.context.database()?.begin(at) })?)
             }
             _ => self.transaction,
         };
+        if self.compiled.reads_children {
+            let of_session = self.context.setting("read_point").and_then(|text| text.parse().ok());
+            if let Some(ScanAt::Time(time)) = read_point.or(of_session) {
+                self.compiled.sources.check_children_known(time)?;
+            }
+        }
 
         if let Some(transaction) = transaction {
             env.execution.transaction.get_or_init(|| transaction);

@@ -127,6 +127,23 @@ async fn a_query_is_answered_as_at_the_source_or_the_user_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_console_learns_of_a_detached_partition_without_a_query() {
+    let mut shop = Shop::start("").await;
+    let count = "SELECT count(*) FROM sale";
+    assert_eq!(execute(&shop.ours, count).await, ["20"]);
+    let before = shop.daemon.safe_time();
+
+    execute(&shop.theirs, "ALTER TABLE sale DETACH PARTITION sale_low").await;
+    let has_read = || shop.daemon.log().contains("found changed partitions");
+    shop.daemon.until("the console reads the catalog", || has_read().then_some(())).await;
+    shop.server.stop();
+    assert_eq!(execute(&shop.ours, count).await, ["10"]);
+
+    // The table had other partitions then, which the console does not remember.
+    assert_eq!(failure(&shop.ours, &format!("{count} AS OF '{before}'")).await, "55000");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_console_follows_the_sources_catalog_and_survives_its_absence() {
     let mut shop = Shop::start("CREATE TABLE pulse (beat int PRIMARY KEY)").await;
     let total = "SELECT count(*) - (SELECT count(*) FROM pulse) FROM sale";

@@ -2,8 +2,8 @@
 //! collations, user-defined types, inheritance and partitions. The console needs them to answer a
 //! query as the source would, and gets them from the source servers' catalogs.
 //!
-//! The catalogs are read while statements need them. If a source cannot be reached, its last
-//! catalog is used.
+//! The catalogs are read when a statement needs them, and from then on after each change. If a
+//! source cannot be reached, its last catalog is used.
 //!
 //! The module `read` queries one server, and `refresh` decides when to do so. This file has the
 //! resulting snapshot, `SourceCatalog`. The binder, which resolves a statement's names and types,
@@ -18,12 +18,14 @@ mod refresh;
 use super::errors::unsupported_error;
 use super::types::user::{UserKind, UserType};
 use super::types::{FOREIGN, Type};
+use crate::daemon::wrong_state;
 use crate::database::{Database, Table, TableColumn};
 use crate::error::Result;
 pub use refresh::{Need, Sources};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use untorn_core::record::{split_table_name, table_name};
+use untorn_core::pg_text::timestamp;
+use untorn_core::record::{HybridTime, split_table_name, table_name};
 
 /// The properties of a source's collation that affect the console's results.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +56,8 @@ impl Collation {
 pub struct SourceCatalog {
     /// Each server's name and catalog. The catalog is `None` until it has been read successfully.
     by_server: Vec<(String, Option<Arc<Server>>)>,
+    /// The time since which the tables are known to have had these parents and children.
+    relatives_since: HybridTime,
 }
 
 /// One source's catalog.
@@ -121,6 +125,22 @@ impl SourceCatalog {
 
     pub fn has_parents(&self) -> bool {
         self.servers().any(|server| !server.parents.is_empty())
+    }
+
+    /// Fails if a table may have had other children at this time.
+    pub fn check_children_known(&self, time: HybridTime) -> Result {
+        if time >= self.relatives_since {
+            return Ok(());
+        }
+        let since = timestamp::utc(self.relatives_since.micros());
+        Err(wrong_state(format!("the children of a table are not known before {since}"))
+            .with_hint("Read at a later time, query the children, or use ONLY."))
+    }
+
+    /// Whether both catalogs have the same parents and children.
+    fn has_same_relatives(&self, other: &Self) -> bool {
+        let relatives = self.servers().map(|server| &server.relatives);
+        relatives.eq(other.servers().map(|server| &server.relatives))
     }
 
     pub fn default_collations(&self) -> impl Iterator<Item = Collation> {

@@ -4,6 +4,9 @@
 //! `SQL_CATALOG_REFRESH` are still used while they are read again in the background. A statement
 //! waits if they are older than `SQL_CATALOG_AGE_MAX`, or do not meet its `Need`. After a failed
 //! read, no statement waits, so an unreachable source does not stall every query.
+//!
+//! Once a statement has needed the catalogs, they are also read whenever the applier's poll finds a
+//! change. So they are as current as the replica's own tables, also when a source fails afterwards.
 
 use super::{SourceCatalog, read};
 use crate::daemon::wrong_state;
@@ -12,10 +15,13 @@ use crate::error::Result;
 use crate::limits::{SQL_CATALOG_AGE_MAX, SQL_CATALOG_REFRESH, SQL_CATALOG_TIMEOUT};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::{SystemTime, UNIX_EPOCH};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use untorn_control::config::PostgresTabletConfig;
-use untorn_core::record::TableId;
+use untorn_core::record::{HybridTime, TableId};
 
 /// The cache of the sources' catalogs, which all sessions share.
 #[derive(Default)]
@@ -35,6 +41,8 @@ struct State {
     tables: BTreeSet<TableId>,
     /// Why the last attempt failed, or `None` if it succeeded.
     failure: Option<String>,
+    /// The task that reads the catalogs after each change. It ends with the leader.
+    follower: Option<JoinHandle<()>>,
 }
 
 /// How current a statement needs the catalogs.
@@ -53,8 +61,8 @@ pub enum Need<'a> {
 impl Sources {
     pub fn new(servers: Vec<PostgresTabletConfig>) -> Self {
         let unread = servers.iter().map(|server| (server.name.clone(), None)).collect();
-        let state =
-            State { catalog: Arc::new(SourceCatalog { by_server: unread }), ..State::default() };
+        let catalog = SourceCatalog { by_server: unread, ..SourceCatalog::default() };
+        let state = State { catalog: Arc::new(catalog), ..State::default() };
         Self { servers, state: state.into(), reading: Default::default() }
     }
 
@@ -109,24 +117,36 @@ impl Sources {
         }
     }
 
-    /// Reads all catalogs, unless another task has just done so. A server that fails keeps its last
-    /// catalog.
+    /// Reads all catalogs, unless another task has just done so.
     async fn refresh(self: Arc<Self>, context: Arc<dyn Context>, asked_at: Instant) {
         // The tables are listed before the read, so the catalogs are at least as new as this list.
         let tables = table_ids(&*context);
+        let changes = context.database().ok().map(|database| database.catalog_changes());
+        let changed_at = changes.as_ref().map_or(HybridTime::MAX, |changes| *changes.borrow());
         drop(context);
 
         // Another task may finish a read while this one waits for the lock.
         let _reading = self.reading.lock().await;
         {
-            let state = self.state.lock();
+            let mut state = self.state.lock();
+            if let Some(changes) = changes
+                && state.follower.as_ref().is_none_or(JoinHandle::is_finished)
+            {
+                state.follower = Some(tokio::spawn(follow(Arc::downgrade(&self), changes)));
+            }
             let is_covered =
                 state.failure.is_some() || tables.iter().all(|id| state.tables.contains(id));
             if is_covered && state.read_at.is_some_and(|at| at + SQL_CATALOG_REFRESH > asked_at) {
                 return;
             }
         }
+        self.read_all(Some(tables), changed_at).await;
+    }
 
+    /// Reads all catalogs. A server that fails keeps its last one. The caller must hold `reading`.
+    ///
+    /// `tables` are the replica's, and `changed_at` is when the applier last found a change.
+    async fn read_all(&self, tables: Option<Vec<TableId>>, changed_at: HybridTime) {
         let began = Instant::now();
         let old = self.known();
         let reads =
@@ -144,7 +164,11 @@ impl Sources {
 
         let mut state = self.state.lock();
         match &failure {
-            None => state.tables = tables.into_iter().collect(),
+            None => {
+                if let Some(tables) = tables {
+                    state.tables = tables.into_iter().collect();
+                }
+            }
             // Only the first of consecutive failures is logged.
             Some(failure) if state.failure.is_none() => tracing::warn!("the console {failure}"),
             Some(_) => {}
@@ -152,11 +176,34 @@ impl Sources {
 
         // Plans compare this `Arc` by address, so replacing it makes them compile again.
         if new != old.by_server {
-            state.catalog = Arc::new(SourceCatalog { by_server: new });
+            let mut new = SourceCatalog { by_server: new, relatives_since: old.relatives_since };
+            if old.unread().is_some() {
+                // A first reading also holds for the time since the last change.
+                new.relatives_since = changed_at.min(now());
+            } else if !new.has_same_relatives(&old) {
+                new.relatives_since = now();
+                tracing::info!("the console has found changed partitions or inheritance");
+            }
+            state.catalog = Arc::new(new);
         }
         state.read_at = Some(began);
         state.failure = failure;
     }
+}
+
+/// Reads the catalogs after each change.
+async fn follow(sources: Weak<Sources>, mut changes: watch::Receiver<HybridTime>) {
+    while changes.changed().await.is_ok() {
+        let Some(sources) = sources.upgrade() else { return };
+        let changed_at = *changes.borrow();
+        let _reading = sources.reading.lock().await;
+        sources.read_all(None, changed_at).await;
+    }
+}
+
+fn now() -> HybridTime {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    HybridTime::from_micros(elapsed.as_micros() as u64)
 }
 
 fn table_ids(context: &dyn Context) -> Vec<TableId> {
