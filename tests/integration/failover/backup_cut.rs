@@ -87,9 +87,9 @@ async fn two_servers_under_transfers_are_restored_to_one_consistent_cut() {
     daemon.start();
     daemon.until_ready().await;
     // Two transactions whose coordinators died: one between its commits, one before them.
-    let odd = "it's $$ \\gexec :x\n-- ü";
-    prepare(&sessions, 8, &[odd.into(), odd.into()]).await;
-    execute(&sessions[0], &format!("COMMIT PREPARED {}", literal(odd))).await;
+    let odd = [0, 1].map(|shard| format!("__pgdog_2pc_it's $$ \\gexec :x\r-- ü_{shard}"));
+    prepare(&sessions, 8, &odd).await;
+    execute(&sessions[0], &format!("COMMIT PREPARED {}", literal(&odd[0]))).await;
     prepare(&sessions, 9, &["undecided".into(), "undecided".into()]).await;
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -178,6 +178,58 @@ async fn databases_of_one_server_share_a_position_also_in_atomic_commit_order() 
         (balances(&restored, "postgres").await[0], balances(&restored, "second").await[0]),
         (-1, 1)
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_cut_is_saved_while_it_may_split_a_transaction() {
+    let servers = <[Postgres; 2]>::from(tokio::join!(Postgres::start(), Postgres::start()));
+    let dir = tempfile::tempdir().unwrap();
+    let sessions = [servers[0].connect().await, servers[1].connect().await];
+    tokio::join!(open_accounts(&sessions[0], 0), open_accounts(&sessions[1], 1));
+    let mut daemon = Daemon::new(&source_of(&servers));
+    daemon.start();
+    daemon.until_ready().await;
+
+    // The transaction has committed at the first server, and `end` completes it at the second.
+    let waits_for = async |end: &str, why: &str| {
+        let refusal = || {
+            let options = ["--no-archive-wait", "--timeout", "1s"];
+            Some(cut(&daemon, dir.path(), &options).unwrap_err()).filter(|it| it.contains(why))
+        };
+        daemon.until(why, refusal).await;
+        execute(&sessions[1], end).await;
+        let saved = cut(&daemon, dir.path(), &["--no-archive-wait"]).unwrap();
+        assert_eq!(saved["servers"][1]["commit"], json!([]), "{why}");
+    };
+
+    let part = |number: u32| {
+        format!(
+            r#"BEGIN; UPDATE accounts SET balance = 1 WHERE id = 0;
+            SELECT pg_logical_emit_message(true, 'untorn.part', '{{"id": "m", "part": {number}, "of": 2}}'); COMMIT"#
+        )
+    };
+    execute(&sessions[0], &part(1)).await;
+    waits_for(&part(2), "marked transaction \"m\" would be split").await;
+
+    prepare(&sessions, 1, &["one".into(), "other".into()]).await;
+    execute(&sessions[0], "COMMIT PREPARED 'one'").await;
+    waits_for("COMMIT PREPARED 'other'", "under another gid").await;
+
+    // Two unrelated transactions have one gid.
+    prepare(&sessions, 2, &["same".into(), "same".into()]).await;
+    execute(&sessions[0], "COMMIT PREPARED 'same'").await;
+    waits_for("ROLLBACK PREPARED 'same'", "has not ended on every server").await;
+
+    // The second server's branch may belong to either of the first server's.
+    prepare(&sessions, 3, &["again".into(), "again".into()]).await;
+    for sql in [
+        "COMMIT PREPARED 'again'",
+        "BEGIN; UPDATE accounts SET balance = 1 WHERE id = 4; PREPARE TRANSACTION 'again'",
+        "COMMIT PREPARED 'again'",
+    ] {
+        execute(&sessions[0], sql).await;
+    }
+    waits_for("COMMIT PREPARED 'again'", "the uses of gid").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -67,7 +67,7 @@ pub async fn absences(
             fixes.push(format!("ALTER PUBLICATION {} ADD TABLE {quoted};", quote(publication)));
         }
         let message = format!(
-            "table {quoted} is no longer in publication {publication:?}, so its changes are not \
+            "table {quoted} is not in publication {publication:?}, so its changes are not \
              replicated"
         );
         let problem = server

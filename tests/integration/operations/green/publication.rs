@@ -137,6 +137,35 @@ async fn a_table_is_dropped_at_one_source_and_then_at_the_other() {
     assert_eq!(site.replica().execute("SELECT to_regclass('totals')").await, ["NULL"]);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_built_in_store_shows_no_table_that_lacks_a_sources_rows() {
+    let mut site = two_sources(Variant::Embedded).await;
+    let before = site.daemon.safe_time();
+    let create = |kind: &str, id: u32| {
+        format!("CREATE {kind} TABLE later (id int PRIMARY KEY); INSERT INTO later VALUES ({id})")
+    };
+    site.sources[1].execute(&create("UNLOGGED", 11)).await;
+    site.at_source(&create("", 1)).await;
+    site.at_source("ALTER PUBLICATION untorn ADD TABLE later").await;
+    let problem = site.until_problem("table-unpublished", Some("public.later")).await;
+
+    // The transaction log remembers it.
+    site.restart();
+    let refusal = || {
+        let error = site.daemon.scan("public.later", "safe", "csv").unwrap_err();
+        error.contains("lacks the rows of").then_some(())
+    };
+    site.daemon.until("the read is refused", refusal).await;
+
+    site.apply_remedy(&problem).await;
+    let rows = || site.daemon.scan("public.later", "safe", "csv").ok();
+    assert_eq!(site.daemon.until("the table is complete", rows).await.lines().count(), 2);
+
+    let too_early = site.daemon.scan("public.later", &before, "csv").unwrap_err();
+    assert!(too_early.contains("has no data as of"), "{too_early}");
+    assert_eq!(site.daemon.scan("public.kept", &before, "csv").unwrap(), "1\n");
+}
+
 on_both_replicas!(a_table_of_one_of_two_sources_comes_back, manual = Manual);
 async fn a_table_of_one_of_two_sources_comes_back(variant: Variant) {
     let site = two_sources(variant).await;

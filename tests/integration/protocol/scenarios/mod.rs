@@ -68,6 +68,37 @@ fn every_script_gives_its_trace() {
     assert!(!only.is_empty() || files.len() >= 55, "only {} scripts were found", files.len());
 }
 
+/// The server `c` is copied throughout. A transaction that begins long after its slot was created
+/// cannot have a part in that copy (rule "markers").
+#[test]
+fn a_joining_server_excuses_only_the_parts_that_its_copy_may_contain() {
+    let mut world = world::World::default();
+    let mut run_and_wait = |lines: &[&str], round: &str| {
+        let mut trace = Vec::new();
+        for line in lines.iter().chain(&["tick 1000ms"; 8]).chain(&["problems"]) {
+            trace.extend(command::run(&mut world, line).unwrap());
+            if line.starts_with("tick") && world.round_begun_after.is_some() {
+                trace.extend(command::run(&mut world, round).unwrap());
+            }
+            world.check().unwrap();
+        }
+        trace.join("\n")
+    };
+
+    let joining = [
+        "open ordered: streams a b, tablets r0, started, parts-within 1",
+        "a: marked X 1/2 X1 1 r0 at 10",
+        "restart with a b c",
+        "slot c 10 of t",
+    ];
+    let trace = run_and_wait(&joining, "round a=1 b=0");
+    let (before, _) = trace.split_once("COMMIT X1").expect(&trace);
+    assert!(before.contains("Awaits(Server(\"c\"))"), "{trace}");
+
+    let trace = run_and_wait(&["a: marked Y 1/2 Y1 1 r0 at 20"], "round a=2 b=0");
+    assert!(trace.contains("untorn skip Y") && !trace.contains("COMMIT Y1"), "{trace}");
+}
+
 fn first_difference(expected: &str, found: &str) -> String {
     let mut pairs = expected.lines().zip(found.lines()).enumerate();
     match pairs.find(|(_, (expected, found))| expected != found) {
