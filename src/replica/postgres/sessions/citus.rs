@@ -12,8 +12,10 @@ use untorn_pg_client::{Failure, Sql, Target};
 const BLOCK_COMMITS: &str = "SELECT pg_catalog.pg_advisory_lock_shared(1970173039, 2)";
 
 /// Citus needs a statement's array values to plan it. And unless the coordinator's commit is
-/// flushed before the workers commit, a crash could undo it alone.
-const SETTINGS: &str = "SET plan_cache_mode = force_custom_plan; SET synchronous_commit = on";
+/// flushed before the workers commit, a crash could undo it alone. Without local execution, a
+/// join with untorn's tables would run in another session, and miss this one's writes.
+const SETTINGS: &str = "SET plan_cache_mode = force_custom_plan; SET synchronous_commit = on;
+    SET citus.enable_local_execution = on";
 
 /// Returns a message if a worker still has a prepared part of a transaction, or does not answer.
 const UNFINISHED: &str = "

@@ -209,7 +209,8 @@ pub(crate) fn at_coordinator(info: &TableInfo, query: &str) -> String {
     // Unless it reads a local table, a statement on a reference table can run at a worker.
     format!(
         "(WITH found AS MATERIALIZED ({query})
-          SELECT * FROM found WHERE EXISTS (SELECT FROM untorn.writers UNION ALL SELECT))"
+          SELECT * FROM found
+          WHERE (SELECT pg_catalog.count(*) FROM untorn.writers WHERE false) = 0)"
     )
 }
 
