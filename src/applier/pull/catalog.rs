@@ -339,6 +339,12 @@ impl LoggedCatalog for LeaderCatalog {
         result.map_err(to_source_error)
     }
 
+    async fn lost_partitions(&self, roots: &BTreeSet<RewriteNote>) -> Result<(), SourceError> {
+        let result =
+            self.leader.rewritten(self.puller.stream, roots.clone(), Rewrite::Committed).await;
+        result.map_err(to_source_error)
+    }
+
     async fn refresh(&self) {
         self.wait_for_report().await;
     }

@@ -15,7 +15,8 @@ SELECT pg_catalog.json_build_object(
                 SELECT (SELECT f.relfilenode::int8 FROM pg_catalog.pg_class f WHERE f.oid = x.indexrelid)
                 FROM pg_catalog.pg_index x WHERE x.indrelid = c.oid))) END,
     -- A partition's token has its file, because neither its TRUNCATE nor its time as UNLOGGED is sent.
-    -- It may already have had rows, unless the command that created it has also attached it.
+    -- It may already have had rows, unless the command that created it has also attached it. Another file
+    -- than its first may mean that it has lost rows.
     'partitions', CASE WHEN c.relkind = 'p' THEN (
         WITH RECURSIVE tree (part, attached) AS (
             SELECT inhrelid, xmin FROM pg_catalog.pg_inherits WHERE inhparent = c.oid
@@ -24,6 +25,7 @@ SELECT pg_catalog.json_build_object(
             part || '-' || attached || '-' || p.reltoastrelid || p.relpersistence::text
                 || CASE WHEN p.relfilenode IN (0, part) THEN '' ELSE p.relfilenode::text END,
             CASE
+                WHEN p.relfilenode NOT IN (0, part) THEN true
                 WHEN a.xmin = attached AND EXISTS (SELECT FROM pg_catalog.pg_attribute h
                     WHERE h.attrelid = part AND h.attinhcount > 0 AND h.xmin = a.xmin AND h.cmin = a.cmin) THEN false
                 WHEN p.relkind = 'r' AND pg_catalog.pg_relation_size(part) = 0 THEN false

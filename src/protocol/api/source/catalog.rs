@@ -104,6 +104,12 @@ pub trait LoggedCatalog: Send + Sync {
         Ok(())
     }
 
+    /// Announces that the next batch has a committed transaction that writes to former partitions
+    /// of these tables, under the tables' names. No reading of the publication shows their loss.
+    async fn lost_partitions(&self, _roots: &BTreeSet<RewriteNote>) -> Result<(), SourceError> {
+        Ok(())
+    }
+
     /// Requests permission to omit unreplicable changes of a table. Their transaction ends at
     /// `end`, or is only prepared (`None`). They may be omitted if a copy that includes them has
     /// been requested, or is requested by this call (`requests_copy`). The table is then hidden

@@ -34,6 +34,13 @@ pub(crate) struct SentTransaction {
     pub(crate) phase: Phase,
 }
 
+/// A partition whose rows are sent under the name of an ancestor. The fields are OIDs.
+#[derive(Clone, Copy)]
+pub(crate) struct SentPartition {
+    pub(crate) root: u32,
+    pub(crate) partition: u32,
+}
+
 /// A committed transaction that has sent notes.
 pub(crate) struct NotedTransaction {
     pub(crate) xid: u32,
@@ -91,6 +98,9 @@ pub(crate) struct DdlWatch {
     pub(crate) drops: DropNotes,
     open_relations: HashMap<u32, BTreeMap<u32, Relation>>,
     open_truncated: HashMap<u32, Vec<TableId>>,
+    open_partitions: HashMap<u32, Vec<SentPartition>>,
+    /// The partitions that ended transactions have written to, each time the server described one.
+    pub(crate) partitions: Vec<(SentTransaction, SentPartition)>,
     open_rewritten: HashMap<u32, BTreeSet<RewriteNote>>,
     /// The rewrite notes of committed transactions, each with the transaction's XID.
     pub(crate) rewritten: BTreeSet<(u32, RewriteNote)>,
@@ -160,6 +170,7 @@ impl DdlWatch {
                 self.open_altering.remove(xid);
                 self.open_relations.remove(xid);
                 self.open_truncated.remove(xid);
+                self.open_partitions.remove(xid);
             }
             _ => {}
         }
@@ -232,6 +243,16 @@ impl DdlWatch {
         }
     }
 
+    /// Records that the current transaction writes to a partition.
+    pub(crate) fn add_partition(&mut self, sent: SentPartition) {
+        match self.current.phase {
+            Phase::InProgress => {
+                self.open_partitions.entry(self.current.xid).or_default().push(sent)
+            }
+            Phase::Prepared | Phase::Committed => self.partitions.push((self.current, sent)),
+        }
+    }
+
     fn begin(&mut self, xid: u32, phase: Phase) {
         self.current = SentTransaction { xid, phase };
         self.is_committing = phase == Phase::Committed;
@@ -254,12 +275,15 @@ impl DdlWatch {
         self.end_writes(xid, Phase::Committed);
     }
 
-    /// Passes on the unlisted and truncated tables of a transaction that can write no more.
+    /// Passes on what was recorded about the tables of a transaction that can write no more.
     fn end_writes(&mut self, xid: u32, phase: Phase) {
         if let Some(relations) = self.open_relations.remove(&xid) {
             self.relations.extend(relations.into_values());
             self.ended.push(SentTransaction { xid, phase });
         }
         self.truncated.extend(self.open_truncated.remove(&xid).unwrap_or_default());
+        for sent in self.open_partitions.remove(&xid).unwrap_or_default() {
+            self.partitions.push((SentTransaction { xid, phase }, sent));
+        }
     }
 }

@@ -83,6 +83,8 @@ pub struct DecodeState {
     pub(super) frames: VecDeque<Bytes>,
     /// A RELATION message whose layout must be resolved before the next frame is processed.
     pub(super) relation: Option<Box<Message>>,
+    /// The OIDs in the RELATION messages since the last change.
+    pub(super) described: Vec<u32>,
     /// The XID of the last transaction that may have waited for a reading of the publication. It is
     /// cleared when `has_passed_reading` ends the batch.
     pub(super) waited_in: Option<u32>,
@@ -132,6 +134,7 @@ impl DecodeState {
             decoder: Decoder::with_charset(charset),
             frames: VecDeque::new(),
             relation: None,
+            described: Vec::new(),
             waited_in: None,
             types: HashMap::new(),
             missing: None,
@@ -180,7 +183,10 @@ impl StreamDecoder {
                 self.assembler.keepalive(end, sent_at);
             }
             // Resolving a layout may need queries, so it is left to `resolve_pending`.
-            Ok(Frame::Message { message: message @ Message::Relation { .. }, .. }) => {
+            Ok(Frame::Message {
+                message: message @ Message::Relation { relation_id, .. }, ..
+            }) => {
+                self.state.described.push(relation_id);
                 self.state.relation = Some(Box::new(message));
             }
             Ok(Frame::Message { sent_at, wal_at, sub_xid, ref mut message }) => {
@@ -205,6 +211,9 @@ impl StreamDecoder {
         self.sessions.note_received();
         if self.state.has_omitted {
             self.remove_omitted(message);
+        }
+        if !self.state.described.is_empty() {
+            self.note_partition(message);
         }
         self.commits.observe(message, change.sub_xid);
         self.state.ddl.observe(message, self.target.user());
@@ -445,6 +454,9 @@ impl StreamDecoder {
     async fn announce_table_changes(&mut self) -> Result<(), SourceError> {
         if self.rules.excluded_columns.is_some() {
             Box::pin(self.settle_excluded()).await?;
+        }
+        if !self.state.ddl.partitions.is_empty() {
+            Box::pin(self.announce_lost_partitions()).await.inspect_err(|_| self.sql = None)?;
         }
         let DecodeState { ddl, schema, needs_refresh, .. } = &mut self.state;
         if !ddl.drops.ended.is_empty() {

@@ -355,6 +355,10 @@ impl LoggedCatalog for RenamingCatalog {
         self.catalog.rewritten(relations, is_committed).await
     }
 
+    async fn lost_partitions(&self, roots: &BTreeSet<RewriteNote>) -> Result<(), SourceError> {
+        self.catalog.lost_partitions(roots).await
+    }
+
     async fn refresh(&self) {
         self.catalog.refresh().await;
     }

@@ -112,6 +112,10 @@ async fn partitions_come_and_go_under_a_published_root(variant: Variant) {
          ALTER TABLE events_3 SET LOGGED; COMMIT",
         "BEGIN; CREATE TABLE events_4 (id int PRIMARY KEY); INSERT INTO events_4 VALUES (4);
          ALTER TABLE events ATTACH PARTITION events_4 FOR VALUES IN (4); COMMIT",
+        "BEGIN; CREATE TABLE events_5 PARTITION OF events FOR VALUES IN (5);
+         INSERT INTO events VALUES (5); ALTER TABLE events DETACH PARTITION events_5; COMMIT",
+        "BEGIN; CREATE TABLE events_6 PARTITION OF events FOR VALUES IN (6);
+         INSERT INTO events VALUES (6); DROP TABLE events_6; COMMIT",
     ] {
         site.at_source(sql).await;
         site.green(sql).await;
@@ -125,4 +129,14 @@ async fn partitions_come_and_go_under_a_published_root(variant: Variant) {
     .await;
     site.start();
     site.green("a partition was emptied while it was detached").await;
+
+    for (id, end) in [(7, "TRUNCATE"), (8, "DROP TABLE")] {
+        site.stop();
+        let create = format!("CREATE TABLE events_{id} PARTITION OF events FOR VALUES IN ({id})");
+        site.at_source(&create).await;
+        site.at_source(&format!("INSERT INTO events VALUES ({id})")).await;
+        site.at_source(&format!("{end} events_{id}")).await;
+        site.start();
+        site.green(end).await;
+    }
 }
