@@ -4,8 +4,7 @@ SELECT pg_catalog.format('unpublished tables: %s, such as %s',
     pg_catalog.count(*), pg_catalog.min(oid::regclass::text)) AS description
 FROM pg_catalog.pg_class
 WHERE relkind = 'r' AND oid >= 16384
-    AND (relpersistence = 'p'
-        OR relpersistence = 'u' AND EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus'))
+    AND relpersistence = 'p'
     AND oid NOT IN (TABLE published)
     AND relnamespace::regnamespace::text <> 'untorn'
     AND coalesce(pg_catalog.pg_partition_root(oid), 0) NOT IN (TABLE published)

@@ -9,6 +9,7 @@ use crate::limits::{ARCHIVE_POLL_INTERVAL, ARCHIVE_SWITCH_AGAIN};
 use crate::postgres::error::{fatal, transient};
 use async_trait::async_trait;
 use tokio::time::{Instant, sleep};
+use tokio_postgres::Row;
 use untorn_api::promotion::{SequenceValue, UnsentData};
 use untorn_api::source::SourceError;
 use untorn_api::source::wal::{Wal, WalPoint};
@@ -16,7 +17,7 @@ use untorn_capture::triggers::{ADMINISTRATORS, PREFIX};
 use untorn_core::pg_text::lsn::{lsn, parse_lsn};
 use untorn_pg_client::lock_guard::NAME_PREFIX;
 use untorn_pg_client::settings::SWITCHOVER_NAME;
-use untorn_pg_client::{Failure, Sql, quote};
+use untorn_pg_client::{Failure, Sql, citus_version, quote};
 
 /// Writes an empty message, which its commit flushes. An unresponsive standby must not block it.
 pub(super) const EMIT_MESSAGE: &str = "BEGIN; SET LOCAL synchronous_commit = local;
@@ -24,6 +25,14 @@ pub(super) const EMIT_MESSAGE: &str = "BEGIN; SET LOCAL synchronous_commit = loc
 /// An SQL expression for whether the user may switch to a new WAL file.
 const MAY_SWITCH: &str =
     "pg_catalog.has_function_privilege('pg_catalog.pg_switch_wal()', 'EXECUTE')";
+
+async fn unsent_data(sql: &Sql) -> Result<Vec<Row>, Failure> {
+    let mut query = include_str!("unsent_data.sql").to_owned();
+    if citus_version(sql).await?.is_some() {
+        query += include_str!("unsent_on_citus.sql");
+    }
+    sql.query_cached(&query, &[]).await
+}
 
 #[async_trait]
 impl Wal for PostgresSource {
@@ -44,8 +53,7 @@ impl Wal for PostgresSource {
     }
 
     async fn unsent(&self) -> Result<UnsentData, SourceError> {
-        let query = include_str!("unsent_data.sql");
-        let rows = self.query_followed(async |sql| sql.query_cached(query, &[]).await).await?;
+        let rows = self.query_followed(async |sql| unsent_data(sql).await).await?;
         let mut unlogged_tables = Vec::new();
         for row in &rows {
             let schemas: Vec<&str> = row.get("schemas");

@@ -106,6 +106,8 @@ async fn transfer(
     // The replica lacks the excluded columns, and may have further ones.
     let columns = columns & &columns_of(replica, table).await?;
     let mut list = Vec::from_iter(columns).join(", ");
+    // With `COPY table`, Citus's workers would print the values under their own settings.
+    let read = format!("COPY (SELECT {list} FROM ONLY {table}) TO STDOUT");
     if !list.is_empty() {
         list = format!("({list})");
     }
@@ -113,7 +115,7 @@ async fn transfer(
     replica.text(&format!("SET LOCAL untorn.source = {}", literal(&source.data.server))).await?;
 
     let mut input = replica.copy_in(&format!("COPY {table} {list} FROM STDIN")).await?;
-    let mut output = source.sql.copy_out(&format!("COPY {table} {list} TO STDOUT")).await?;
+    let mut output = source.sql.copy_out(&read).await?;
     while let Some(data) = source.sql.next_copy_data(&mut output).await? {
         replica.send_copy_data(&mut input, data).await?;
     }
