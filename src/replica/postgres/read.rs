@@ -33,7 +33,7 @@ use untorn_pg_client::idle::IdleSession;
 use untorn_pg_client::{
     BY_KEYS, Failure, Sql, citus_version, copy_text, key_condition, quote, settings,
 };
-use untorn_schema::unreadable::{self, IS_REFRESH};
+use untorn_schema::unreadable::{self, REQUIRE_READABLE};
 use untorn_store::limits::READ_WAIT_MS;
 
 /// The number of rows per page, which may be slightly exceeded.
@@ -273,12 +273,12 @@ impl TabletSnapshot for ServerSnapshots {
     }
 
     async fn require_readable(&mut self) -> Result<(), TabletError> {
-        let setting = format!("SET LOCAL {IS_REFRESH} = on");
         for ServerSnapshot { sql, label, role, copy, relation, .. } in &mut self.per_server {
             relation.omit_unfilled();
             // A session that has read ahead is busy with its query.
             if copy.is_none() {
-                sql.text(&setting).await.map_err(|failure| tablet_error(&failure, label, role))?;
+                let result = sql.text(REQUIRE_READABLE).await;
+                result.map_err(|failure| tablet_error(&failure, label, role))?;
             }
         }
         Ok(())

@@ -1,7 +1,12 @@
--- Returns the statements that mark those of the tables $2 that exist, with the cause $1.
-SELECT name, pg_catalog.format('CREATE STATISTICS untorn.%I ON (untorn.unreadable(%L, %L, %L)) FROM %s',
-    'unreadable_' || $1::text || '_' || pg_catalog.gen_random_uuid(), name, $1::text, current_user, name) AS statement
-FROM pg_catalog.unnest($2::text[]) AS name
-JOIN pg_catalog.pg_class ON oid = pg_catalog.to_regclass(name) AND relkind IN ('r', 'p')
--- Older versions of Citus reject statistics on expressions, and newer ones could not move a marked shard.
-WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_extension WHERE extname = 'citus')
+-- Returns the statements that mark those of the tables $2 that exist, with the cause $1. $3 is whether the server has
+-- Citus, which creates a table's shards before the workers know the table.
+SELECT name, CASE
+    WHEN $3 THEN pg_catalog.format('SELECT untorn.mark_on_citus(%L, %L, %L)', name, mark,
+        pg_catalog.format('untorn.unreadable(%L::text, %L, %L)', name, $1::text, current_user))
+    ELSE pg_catalog.format('CREATE STATISTICS untorn.%I ON (untorn.unreadable(%L::regclass, %L, %L)) FROM %s',
+        mark, name, $1::text, current_user, name) END AS statement
+FROM (
+    -- A shard's ID must fit after the mark's name.
+    SELECT name, 'unreadable_' || $1::text || '_' || pg_catalog.right(pg_catalog.gen_random_uuid()::text, 17) AS mark
+    FROM pg_catalog.unnest($2::text[]) AS name
+    JOIN pg_catalog.pg_class ON oid = pg_catalog.to_regclass(name) AND relkind IN ('r', 'p')) AS tables

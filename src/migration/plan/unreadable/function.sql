@@ -1,5 +1,5 @@
 -- The planner calls this function for every query of a marked table. It is declared IMMUTABLE only for that.
-CREATE OR REPLACE FUNCTION untorn.unreadable(relation regclass, cause text, maintainer text) RETURNS boolean
+CREATE OR REPLACE FUNCTION untorn.unreadable(relation anyelement, cause text, maintainer text) RETURNS boolean
     IMMUTABLE LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     -- untorn's role maintains the table, as may an administrator who acts like it. But no materialized view may be
@@ -12,7 +12,7 @@ BEGIN
     END IF;
 
     -- The first cut cannot lock and drop the marks of thousands of tables.
-    IF cause = 'uncopied' AND EXISTS (SELECT FROM untorn.progress WHERE started) THEN
+    IF cause = 'uncopied' AND :is_started THEN
         RETURN true;
     END IF;
 
@@ -24,6 +24,17 @@ BEGIN
         RETURN true;
     END IF;
 
+    -- With these functions, Citus moves or splits a shard.
+    IF current_query() ~ '^SELECT pg_catalog[.]worker_(copy_table_to_node|split_copy)[(]' THEN
+        RETURN true;
+    END IF;
+
+    IF cause = 'partial' THEN
+        RAISE SQLSTATE ':code' USING
+            MESSAGE = format('table %s lacks the rows of a detached partition', relation),
+            DETAIL = 'Usually the sources'' partition bounds conflict. untorn status names the partition.',
+            HINT = 'Query the partitions, or give all sources the same ones.';
+    END IF;
     IF cause = 'backfill' THEN
         RAISE SQLSTATE ':code' USING
             MESSAGE = format('table %s cannot be read while a new column lacks its values', relation),

@@ -6,3 +6,5 @@ JOIN pg_catalog.pg_class c ON c.oid = stxrelid
 JOIN pg_catalog.pg_namespace n ON n.oid = relnamespace
 WHERE stxnamespace = pg_catalog.to_regnamespace('untorn')
     AND pg_catalog.starts_with(stxname, 'unreadable_')
+    -- A Citus shard's mark has a further part.
+    AND pg_catalog.split_part(stxname, '_', 4) = ''

@@ -8,13 +8,15 @@
 //! Unlike a view in the table's place, a mark leaves the table with its keys and dependents, so
 //! migrations need no special case, and a promotion only drops the marks. Neither creating nor
 //! dropping one waits for readers. The marks are in the schema `untorn`, which descriptions omit.
+//!
+//! On Citus, each shard has a mark too (`citus.sql`), and creating those does wait for readers.
 
 mod values;
 
 pub use values::mark_wrong_values;
 
 use crate::catalog::{Catalog, SourceCatalogs};
-use crate::goal::Published;
+use crate::goal::{Published, Stage};
 use crate::ledger::Ledger;
 use crate::migrate::is_transient;
 use crate::object::{Aspect, Id, Kind, Schema};
@@ -29,8 +31,18 @@ pub const CODE: &str = "55U00";
 /// The setting with which a session of untorn's role gets that error too, if it is `on`.
 pub const IS_REFRESH: &str = "untorn.is_refresh";
 
+/// Turns [`IS_REFRESH`] on for the open transaction, also at Citus's workers. Citus forwards a whole
+/// message to them, so this must be one of its own.
+pub const REQUIRE_READABLE: &str = "SET LOCAL citus.propagate_set_commands = local;
+    SET LOCAL untorn.is_refresh = on; SET LOCAL citus.propagate_set_commands = none";
+
 /// Dropping a mark takes two locks, of which a server has about 6,000 by default.
 const DROPPED_AT_ONCE: usize = 500;
+/// On Citus it takes them for each shard, of which a table has 32 by default.
+const DROPPED_AT_ONCE_ON_CITUS: usize = 15;
+
+/// A condition for whether the first cut is visible.
+const IS_STARTED: &str = "EXISTS (SELECT FROM untorn.progress WHERE started)";
 
 /// Returns those of the tables $1 to which untorn has written rows. It resolves no name, because a
 /// table of the replica's own may be in a schema that untorn's role cannot use.
@@ -50,6 +62,8 @@ pub enum Cause {
     Generated,
     /// It stores the rows of a table whose columns have another order at a source.
     Reordered,
+    /// It is partitioned, and one of its partitions is neither attached nor mirrored.
+    Partial,
 }
 
 impl Cause {
@@ -60,6 +74,7 @@ impl Cause {
             Self::Backfill => "backfill",
             Self::Generated => "generated",
             Self::Reordered => "reordered",
+            Self::Partial => "partial",
         }
     }
 }
@@ -106,7 +121,8 @@ impl Marks {
         let obsolete = self.of(cause).filter(|mark| !tables.contains(&mark.table));
         let obsolete = Vec::from_iter(obsolete.map(|mark| format!("untorn.{}", quote(&mark.name))));
         if !obsolete.is_empty() {
-            sql.text(&format!("DROP STATISTICS {}", obsolete.join(", "))).await?;
+            // Citus's workers have marks only on the shards.
+            sql.text(&format!("DROP STATISTICS IF EXISTS {}", obsolete.join(", "))).await?;
         }
 
         let marked = self.tables(cause);
@@ -114,11 +130,22 @@ impl Marks {
         if new.is_empty() {
             return Ok(());
         }
-        let rows = sql.query(include_str!("create.sql"), &[&cause.name(), &new]).await?;
+        let has_citus = sql.has_citus();
+        let rows =
+            sql.query(include_str!("create.sql"), &[&cause.name(), &new, &has_citus]).await?;
         if rows.is_empty() {
             return Ok(());
         }
-        sql.text(&include_str!("function.sql").replace(":code", CODE)).await?;
+        if has_citus {
+            // The workers cannot read the coordinator's progress.
+            let is_started = sql.text(&format!("SELECT true WHERE {IS_STARTED}")).await?.is_some();
+            sql.text(&function_sql(&is_started.to_string())).await?;
+            for function in include_str!("citus.sql").split_inclusive("END $$;") {
+                sql.text(function).await?;
+            }
+        } else {
+            sql.text(&function_sql(IS_STARTED)).await?;
+        }
         let statements = rows.iter().map(|row| row.try_get("statement"));
         let statements = statements.collect::<Result<Vec<&str>, _>>()?;
         match sql.attempt(&statements.join(";")).await? {
@@ -141,6 +168,11 @@ impl Marks {
         }
         Ok(())
     }
+}
+
+/// Returns the statement that creates the marks' function. `is_started` is a condition in SQL.
+fn function_sql(is_started: &str) -> String {
+    include_str!("function.sql").replace(":code", CODE).replace(":is_started", is_started)
 }
 
 /// Whether a mark that has failed can be created later, so that rows must wait for it. That is also
@@ -179,7 +211,12 @@ impl UncopiedMarks {
 
     /// Drops as many as one transaction can lock. Returns whether any are left.
     pub async fn drop_some(&mut self, sql: &mut Sql) -> Result<bool, Failure> {
-        let batch = self.0.split_off(self.0.len().saturating_sub(DROPPED_AT_ONCE));
+        let count = if sql.has_citus() { DROPPED_AT_ONCE_ON_CITUS } else { DROPPED_AT_ONCE };
+        let batch = self.0.split_off(self.0.len().saturating_sub(count));
+        // This is how Citus's workers learn that the remaining marks are ineffective.
+        if sql.has_citus() && !self.0.is_empty() {
+            sql.text(&function_sql("true")).await?;
+        }
         if !batch.is_empty() {
             sql.text(&format!("DROP STATISTICS IF EXISTS {}", batch.join(", "))).await?;
         }
@@ -189,7 +226,8 @@ impl UncopiedMarks {
 
 /// Makes all tables readable, for a promotion.
 pub async fn drop_marks(sql: &mut Sql) -> Result<(), Failure> {
-    sql.text("DROP FUNCTION IF EXISTS untorn.unreadable CASCADE").await.map(drop)
+    let functions = "untorn.unreadable, untorn.mark_shard, untorn.mark_on_citus";
+    sql.text(&format!("DROP FUNCTION IF EXISTS {functions} CASCADE")).await.map(drop)
 }
 
 /// Returns those of these tables to which untorn has written rows.
@@ -220,16 +258,64 @@ pub(crate) fn tables_of(catalog: &Catalog) -> impl Iterator<Item = (&str, &Schem
     tables.filter_map(|(_, unit)| Some((unit.name.as_deref()?, &unit.objects)))
 }
 
-/// Everything that decides which tables need a mark for [`Cause::Unsent`].
+/// Returns a table, and the partitioned tables above it.
+fn lineage<'a>(
+    tables: &'a BTreeMap<&'a str, &'a Schema>,
+    name: &'a str,
+) -> impl Iterator<Item = &'a str> {
+    let partitioned_parent = move |name: &&'a str| {
+        let name: &'a str = name;
+        let parent: &'a str = tables.get(name)?.parents(name).first().copied()?;
+        tables.get(parent)?.is_partitioned(parent).then_some(parent)
+    };
+    // Units that were described at different times may form a cycle.
+    std::iter::successors(Some(name), partitioned_parent).take(tables.len())
+}
+
+/// Everything that decides which tables need a mark for [`Cause::Unsent`] or [`Cause::Partial`].
 pub struct Coverage<'a> {
     pub sources: &'a SourceCatalogs,
     pub replica: &'a Catalog,
     pub published: &'a Published,
-    /// The tables that have that mark now.
+    /// The tables that have a mark for that cause now.
     pub marked: &'a BTreeSet<String>,
 }
 
 impl Coverage<'_> {
+    /// Returns the replica's partitioned tables that lack a source's partition, on a server without
+    /// mirrors. `initial` is the replica before the migration at this stage.
+    #[must_use]
+    pub fn partial(&self, initial: &Catalog, stage: &Stage) -> BTreeSet<String> {
+        let before = BTreeMap::from_iter(tables_of(initial));
+        let tables = BTreeMap::from_iter(tables_of(self.replica));
+        let is_detached = |tables: &BTreeMap<&str, &Schema>, name: &str| {
+            tables.get(name).is_some_and(|objects| objects.parents(name).is_empty())
+        };
+
+        let mut partial = BTreeSet::new();
+        for (name, objects) in self.sources.values().flat_map(|catalog| tables_of(catalog)) {
+            let Some(parent) = objects.parents(name).pop() else { continue };
+            let is_partitioned = tables.get(parent).is_some_and(|it| it.is_partitioned(parent));
+            if !is_partitioned || !is_detached(&tables, name) {
+                continue;
+            }
+            // Such a table's rows are written through the ancestor, and not to the table itself.
+            if lineage(&tables, parent).any(|table| self.published.contains_key(table)) {
+                continue;
+            }
+            // At other stages, the source may have attached the table after the replica's rows.
+            let is_due = match stage {
+                Stage::CaughtUp => true,
+                Stage::Copies { tables: copied, .. } => copied.contains_key(name),
+                _ => false,
+            };
+            if is_due || self.marked.contains(parent) || !is_detached(&before, name) {
+                partial.insert(parent.to_owned());
+            }
+        }
+        partial
+    }
+
     /// Returns the replica's tables that lack a source's rows. `visible` has the tables with a copy.
     ///
     /// A published table gets no mark while it awaits its copy, but keeps the one that it has. One
@@ -254,19 +340,11 @@ impl Coverage<'_> {
         }
 
         let tables = BTreeMap::from_iter(tables_of(self.replica));
-        let partitioned_parent = |name: &&str| {
-            let parent = *tables.get(*name)?.parents(name).first()?;
-            let (parent, objects) = tables.get_key_value(parent)?;
-            objects.is_partitioned(parent).then_some(*parent)
-        };
         let mut unsent = BTreeSet::new();
         for name in candidates.into_iter().filter(|name| tables.contains_key(name)) {
-            // A partition's rows may be sent under an ancestor's name. Units that were described at
-            // different times may form a cycle.
-            let mut lineage =
-                std::iter::successors(Some(name), partitioned_parent).take(tables.len());
+            // A partition's rows may be sent under an ancestor's name.
             let is_marked = self.marked.contains(name);
-            let is_sent = lineage.any(|table| {
+            let is_sent = lineage(&tables, name).any(|table| {
                 visible.contains(table) || !is_marked && self.published.contains_key(table)
             });
             if !is_sent || unlogged.contains(name) {

@@ -486,6 +486,17 @@ impl Follower {
                 Box::pin(guard_new_tables(&mut session.sql, &new)).await?;
             }
         }
+        if session.sql.has_citus()
+            && let Ok(done) = &outcome
+        {
+            let initial = Arc::clone(&done.initial);
+            let replica = describer.catalog();
+            let marked =
+                unsent::mark_partial(&mut session.sql, &sources, (&*initial, stage), replica);
+            if let Err(failure) = Box::pin(marked).await {
+                outcome = Err(failure);
+            }
+        }
         // Rows become visible only after one of these stages.
         if outcome.is_ok()
             && matches!(stage, Stage::CaughtUp | Stage::Copies { .. } | Stage::Access)

@@ -12,7 +12,26 @@ use std::collections::BTreeSet;
 use untorn_core::record::TableId;
 use untorn_pg_client::{Failure, Sql};
 use untorn_schema::unreadable::{Cause, Coverage, Marks, followed};
-use untorn_schema::{Catalog, SchemaInputs};
+use untorn_schema::{Catalog, SchemaInputs, Stage};
+
+/// Marks the partitioned tables that lack a partition after a migration. Citus has no mirrors.
+pub(super) async fn mark_partial(
+    sql: &mut Sql,
+    inputs: &SchemaInputs,
+    (initial, stage): (&Catalog, &Stage),
+    replica: &Catalog,
+) -> Result<(), Failure> {
+    let marks = Marks::load(sql).await?;
+    let marked = marks.tables(Cause::Partial);
+    let coverage = Coverage {
+        sources: &inputs.catalogs,
+        replica,
+        published: &inputs.published,
+        marked: &marked,
+    };
+    let wanted = coverage.partial(initial, stage);
+    marks.set(sql, Cause::Partial, &wanted).await
+}
 
 impl Follower {
     /// Whether any source sends rows of the table with this quoted name.

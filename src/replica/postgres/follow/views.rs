@@ -359,6 +359,7 @@ async fn refresh(
     if citus_version(sql).await?.is_some() {
         // Citus has no snapshot across its nodes, so the view could store half a transaction.
         citus::block_commits_in_transaction(sql).await?;
+        sql.text(unreadable::REQUIRE_READABLE).await?;
     }
     let switch = sql.source_switch(name, Work::Refresh);
     // A concurrent refresh blocks no reader, but cannot compare the values of every type.

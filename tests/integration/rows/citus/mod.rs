@@ -9,3 +9,4 @@ mod cluster;
 mod following;
 mod replica;
 mod source;
+mod unreadable;
