@@ -24,8 +24,9 @@ BEGIN
         RETURN true;
     END IF;
 
-    -- With these functions, Citus moves or splits a shard.
-    IF current_query() ~ '^SELECT pg_catalog[.]worker_(copy_table_to_node|split_copy)[(]' THEN
+    -- With these functions, Citus moves or splits a shard, and checks its foreign keys.
+    IF current_query() ~ '^SELECT (pg_catalog[.])?worker_(copy_table_to_node|split_copy|apply_inter_shard_ddl_command)'
+    THEN
         RETURN true;
     END IF;
 

@@ -36,7 +36,7 @@ pub(super) async fn filled(sql: &Sql, tables: &[String]) -> Result<Filled, Failu
     let query = |table: &String| {
         let name = literal(table);
         format!(
-            "SELECT {name}, attname FROM (SELECT FROM ONLY {table} LIMIT 1) AS first_row
+            "SELECT {name}, attname FROM (SELECT 1 FROM ONLY {table} LIMIT 1) AS first_row
              LEFT JOIN pg_catalog.pg_attribute ON attrelid = {name}::regclass AND {IS_WRITABLE};"
         )
     };
