@@ -325,7 +325,7 @@ impl ComparedTable {
             else {
                 continue;
             };
-            let columns = self.secret.columns(&rows.schema().columns);
+            let columns = self.secret.columns(&rows.schema().columns).restricted_to(&self.columns);
             let order = KeyOrder::new(&rows.schema().columns, self.key_layout());
             while let Some((page, _)) = rows.next().await? {
                 for (key, row) in page {

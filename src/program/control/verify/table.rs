@@ -104,6 +104,38 @@ impl ComparedTable {
         }
     }
 
+    /// Chooses the columns to compare while only some sources have one. The log's current schema is
+    /// that of a single source, and so may lack a column that the replica keeps for the others.
+    pub(super) async fn allow_for_dropped_columns(&mut self) -> Result<(), VerifyError> {
+        let name = self.name.clone();
+        let dropped = self
+            .servers
+            .query(move |coordinator| coordinator.state().tables.partly_dropped_columns(&name))
+            .await?;
+        let is_abandoned = |column: &mut Column| !column.key && dropped.contains(&column.name);
+        for Column { name, .. } in self.columns.extract_if(.., is_abandoned) {
+            self.findings.uncompared.push(format!("column {name}, which a source has dropped"));
+        }
+
+        // The built-in store returns each row with the columns of its own version.
+        if self.servers.reader.keeps_versions() {
+            return Ok(());
+        }
+        let Some(mut schema) = self.compared_schema() else { return Ok(()) };
+        let schemas = self.servers.reader.schemas();
+        let has = |schema: &TableSchema, column: &Column| {
+            schema.columns.iter().any(|own| own.name == column.name)
+        };
+        for column in self.columns.iter().filter(|column| !column.key) {
+            let was_logged = schemas.of(schema.table).iter().any(|version| has(version, column));
+            if was_logged && !has(&schema, column) {
+                schema.columns.push(column.clone());
+            }
+        }
+        self.replica = Some(schema);
+        Ok(())
+    }
+
     /// Returns the replica's table without the columns that no source has. Those cannot be compared,
     /// and are not a difference.
     pub(super) fn compared_schema(&self) -> Option<TableSchema> {
@@ -241,7 +273,7 @@ impl ComparedTable {
         mut rows: Box<dyn CopyReader>,
         sink: &Mutex<impl RowSink>,
     ) -> Result<(), VerifyError> {
-        let columns = self.secret.columns(&rows.schema().columns);
+        let columns = self.secret.columns(&rows.schema().columns).restricted_to(&self.columns);
         let order = KeyOrder::new(&rows.schema().columns, self.key_layout());
         while let Some((page, _)) = rows.next().await? {
             let count = page.len() as u64;

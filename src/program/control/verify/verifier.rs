@@ -176,6 +176,7 @@ impl Verifier {
         }
         let mut table = ComparedTable::new(servers, name);
         let total = table.describe().await?;
+        table.allow_for_dropped_columns().await?;
         result.faults.clone_from(&table.findings.faults);
         result.uncompared.clone_from(&table.findings.uncompared);
         let reporter = ProgressReporter::new(events, CHECKSUMS, total);

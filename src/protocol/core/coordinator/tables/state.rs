@@ -9,7 +9,7 @@ use super::{Alteration, ColumnHistory, Mappings, PublishedColumn, PublishedTable
 use crate::coordinator::log::{CdcItem, Item};
 use crate::record::{Column, LogPosition, SourceTabletId, TableId, TableSchema};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A log item about a migration.
@@ -232,6 +232,28 @@ impl Tables {
         table: &str,
     ) -> impl Iterator<Item = (SourceTabletId, &SourceTable)> {
         self.sources.iter().filter_map(move |(stream, tables)| Some((*stream, tables.get(table)?)))
+    }
+
+    /// Returns the replica's names for the columns that one server has dropped, and another still
+    /// has. The rows of the former keep their last values there.
+    #[must_use]
+    pub fn partly_dropped_columns(&self, table: &str) -> BTreeSet<String> {
+        let mapping = self.mappings.of(table);
+        let mut kept = BTreeSet::new();
+        let mut dropped = BTreeSet::new();
+        // A server that has left has no scope, and so seems to have all its former columns.
+        let sources = self.sources_of(table).filter(|(_, it)| *it.scope() != Scope::default());
+        for (stream, source) in sources {
+            let columns = source.columns(stream, &mapping);
+            for column in &columns {
+                if columns.iter().any(|other| other.is_live && other.id == column.id) {
+                    kept.insert(mapping.name_of(&column.id));
+                } else {
+                    dropped.insert(mapping.name_of(&column.id));
+                }
+            }
+        }
+        &dropped & &kept
     }
 
     /// Whether a reading has shown a server's table.
