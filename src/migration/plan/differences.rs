@@ -17,6 +17,7 @@ use crate::object::{Facts, Id, Kind, Object, Schema, extension_as_parent};
 use crate::own::Saved;
 use crate::partitions::mirrors;
 use crate::positional::{has_column_order_of, users_of_order};
+use crate::replaced_columns;
 use crate::roles::{self, Roles};
 use crate::scope::{Baseline, Extent, ObjectScope, SchemaInputs};
 use crate::selection::Selection;
@@ -48,6 +49,9 @@ pub struct Difference {
     /// Whether the sources differ from each other, as they do while they migrate one by one.
     #[serde(skip)]
     pub is_among_sources: bool,
+    /// Whether the object is a view that raises an error until the sources agree.
+    #[serde(skip)]
+    pub awaits_sources: bool,
     /// Whether the object could not be compared, because a materialized view is being refreshed.
     #[serde(skip)]
     pub is_locked: bool,
@@ -194,6 +198,7 @@ fn compare(
         let awaited = wanted.and_then(|wanted| inputs.backfills.awaited_by(id, wanted, replica));
         let cause =
             awaited.map_or(cause, |column| format!("waits for the backfill of column {column}"));
+        let is_suspended = replica.get(id).is_some_and(replaced_columns::has_suspended);
         let object = id.to_string();
         differences.push(Difference {
             object,
@@ -202,6 +207,7 @@ fn compare(
             harmless,
             incomplete,
             is_among_sources,
+            awaits_sources: is_among_sources && is_suspended,
             is_locked: comparer.is_locked(id),
             awaits_backfill: awaited.is_some(),
             is_own: false,

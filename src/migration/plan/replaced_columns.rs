@@ -21,6 +21,11 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 pub(crate) const SUSPENDED: &str =
     "the sources read different columns in it; run the same migration on all of them";
 
+/// Whether a view is suspended because the sources read different columns in it.
+pub(crate) fn has_suspended(object: &Object) -> bool {
+    object.definition.contains(SUSPENDED)
+}
+
 /// Whether an object of this kind computes values from columns, and follows their renames.
 pub(crate) fn reads_columns(kind: Kind) -> bool {
     matches!(kind, Kind::View | Kind::MaterializedView | Kind::Generated | Kind::Function)

@@ -1,7 +1,9 @@
 //! `replica.follow_schema` for the objects other than tables: each changes as it did at the source.
 
 use crate::migrations::follow_schema::{self, until_followed};
-use crate::migrations::unreadable::{AS_UNTORN, assert_suspended, error_of};
+use crate::migrations::unreadable::{
+    AS_UNTORN, assert_suspended, error_of, until_only_a_view_waits,
+};
 use untorn_support::daemon::Daemon;
 use untorn_support::installation::{init_of, run_init};
 use untorn_support::postgres::{Postgres, replica_programs, source_programs};
@@ -463,8 +465,10 @@ async fn a_view_that_lacks_one_servers_values_is_suspended() {
          CREATE OR REPLACE VIEW v AS SELECT id, cents AS price FROM t; ALTER TABLE t DROP price",
     ] {
         site.sources[0].execute(replacement).await;
-        site.daemon.until_green();
+        until_only_a_view_waits(&site.daemon).await;
         assert_suspended(&site.replica, "SELECT sum(price) FROM v").await;
+        let verified = site.daemon.admin_command(&["verify"]);
+        assert!(verified.status.success(), "{}", String::from_utf8_lossy(&verified.stdout));
         assert_suspended(&site.replica, "TABLE own").await;
         site.until_difference("suspended at the replica, because the sources read different").await;
         site.sources[1].execute(replacement).await;
@@ -479,6 +483,10 @@ async fn a_view_that_lacks_one_servers_values_is_suspended() {
     site.sources[0].execute(removal).await;
     site.daemon.until_green();
     assert_eq!(site.replica.execute("SELECT count(*) FROM charged").await, ["3"]);
+    let verified = site.daemon.admin_command(&["verify"]);
+    let report = String::from_utf8_lossy(&verified.stdout);
+    assert!(verified.status.success(), "{report}");
+    assert!(report.contains("column fee, which a source has dropped"), "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

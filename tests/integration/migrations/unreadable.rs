@@ -3,6 +3,9 @@
 use super::follow_schema::{Site, until_followed};
 use crate::operations::green::{self, setup::Setup};
 use crate::tablets::cdc_source::output_text;
+use serde_json::Value;
+use std::time::Instant;
+use untorn_support::daemon::Daemon;
 use untorn_support::installation::{Variant, init};
 use untorn_support::postgres::Postgres;
 
@@ -13,6 +16,32 @@ pub const AS_UNTORN: &str = "SET ROLE untorn_writer;";
 pub async fn error_of(server: &Postgres, query: &str) -> String {
     let result = server.connect().await.batch_execute(query).await;
     result.expect_err(query).as_db_error().unwrap().message().to_owned()
+}
+
+/// Waits as `status --wait` does, but with the problem of a view that waits for the other sources.
+pub async fn until_only_a_view_waits(daemon: &Daemon) {
+    let started_at = Instant::now();
+    let has_caught_up = || {
+        let waited = started_at.elapsed().as_secs_f64();
+        // The command makes the daemon check the tables at once.
+        daemon.admin_command(&["status", "--wait", "--timeout=1s"]);
+        let status = daemon.status()?;
+        let is_recent = |age: &Value| age.as_f64().is_some_and(|age| age <= waited);
+        let is_running = |it: &Value| it["state"] == "running";
+        let is_current = |stream: &Value| {
+            is_running(stream)
+                && stream["tables"].as_array().into_iter().flatten().all(is_running)
+                && is_recent(&stream["tables_checked_seconds"])
+                && is_recent(&stream["visible_as_of_seconds"])
+        };
+        let [problem] = &status["replication"]["troubles"].as_array()?[..] else { return None };
+        (problem["kind"] == "migration-waits"
+            && problem.to_string().contains("because the sources read different columns")
+            && status["hold"].is_null()
+            && status["streams"].as_array()?.iter().all(is_current))
+        .then_some(())
+    };
+    daemon.until("only a view waits", has_caught_up).await;
 }
 
 pub async fn assert_unreadable(server: &Postgres, query: &str) {

@@ -130,9 +130,9 @@ kinds! {
     AccessExceeded = "access-exceeded" =>
         "Revoke that access with the printed SQL, or restore the source that the message \
             names.",
-    /// Your own object or query at the replica is blocking a migration.
+    /// Your own object or query blocks a migration, or a view waits for all sources to migrate.
     MigrationWaits = "migration-waits" =>
-        "Change or drop the object that `untorn verify --schema` lists, or end the query.",
+        "Change or drop what `untorn verify --schema` lists, end the query, or migrate them all.",
     /// The replica has lost writes that it had acknowledged, as after a restore.
     ReplicaLost = "replica-lost" =>
         "Run `untorn recopy --all`; for the built-in store, restore its directory or \

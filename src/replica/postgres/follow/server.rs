@@ -128,7 +128,11 @@ impl FollowedServer {
         {
             return Some(server.problem(Kind::MigrationWaits, warning));
         }
-        let (object, reason) = schema.waiting.first_key_value()?;
+        let Some((object, reason)) = schema.waiting.first_key_value() else {
+            let view = schema.differences.as_ref()?.iter().find(|found| found.awaits_sources)?;
+            let problem = server.problem(Kind::MigrationWaits, view.to_string());
+            return Some(problem.with_remedy("`untorn verify --schema` lists all such views"));
+        };
         let mut message = format!("the migration of {object} waits, because {reason}");
         if schema.waiting.len() > 1 {
             message += &format!(" (changes that wait: {})", schema.waiting.len());

@@ -2,7 +2,7 @@
 //! own server has under that name, and what reads the column is right or raises an error.
 
 use crate::migrations::follow_schema::{Site, until_followed};
-use crate::migrations::unreadable::{assert_suspended, error_of};
+use crate::migrations::unreadable::{assert_suspended, error_of, until_only_a_view_waits};
 use std::collections::BTreeSet;
 
 const TABLES: &str = "
@@ -34,15 +34,19 @@ impl Site {
 
     /// Asserts that each server's rows have its values under its names, and that no row is missing.
     async fn assert_names(&self, case: &str) {
-        self.daemon.until_green();
-        self.assert_rows(case).await;
-        self.assert_verified(case).await;
-
         // The view keeps reading the same column, whatever that is called.
         let mut definitions = BTreeSet::new();
         for source in &self.sources {
             definitions.insert(source.execute("SELECT pg_get_viewdef('first')").await);
         }
+        if definitions.len() == 1 {
+            self.daemon.until_green();
+        } else {
+            until_only_a_view_waits(&self.daemon).await;
+        }
+        self.assert_rows(case).await;
+        self.assert_verified(case).await;
+
         let query = "SELECT DISTINCT * FROM first";
         if definitions.len() == 1 {
             self.replica.until_rows("SELECT 1 WHERE pg_get_viewdef('first') !~ 'suspended'").await;
