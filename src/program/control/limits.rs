@@ -45,8 +45,6 @@ pub const VERIFY_DIFFERENCES_MAX: usize = 1_000;
 /// How long `verify` waits for the replica to catch up with the state read from the source. Shorter
 /// than the tablets' retention of old versions.
 pub const VERIFY_WAIT: Duration = Duration::from_secs(300);
-/// The same limit during a key conflict. One that arises while a row moves between sources is short.
-pub const VERIFY_CONFLICT_WAIT: Duration = Duration::from_secs(5);
 
 /// How long `verify` waits for open transactions to end before it reads a differing row: longer
 /// than ordinary transactions take. After that, it reports the rows that it could not resolve.

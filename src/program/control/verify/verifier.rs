@@ -90,7 +90,12 @@ impl Verifier {
         let (events, receiver) = mpsc::channel(EVENT_BUFFER);
         let this = self.clone();
         let work = async move {
-            let result = this.run(table, &events).await;
+            let mut result = this.run(table, &events).await;
+            if matches!(result, Err(VerifyError::Tablet(_)))
+                && let Some(hold) = this.conflict_hold().await
+            {
+                result = Err(hold);
+            }
             // Sending fails only if the client is gone, which is harmless.
             let _ = events.send(result.map(Event::Finished)).await;
         };
@@ -98,6 +103,19 @@ impl Verifier {
         // stream.
         let worker = stream::once(work).filter_map(async |()| None);
         stream::select(worker, ReceiverStream::new(receiver)).boxed()
+    }
+
+    /// Describes the key conflict, if any, that keeps a PostgreSQL replica from reaching a read
+    /// point. The read itself only times out.
+    async fn conflict_hold(&self) -> Option<VerifyError> {
+        if !self.inspector.is_read_directly() {
+            return None;
+        }
+        let (table, _) = self.inspector.conflicts().await.pop_first()?;
+        Some(VerifyError::NotReady(format!(
+            "readers are held, because sources have different rows with one key in table {table}; \
+             untorn status names the key and the remedy"
+        )))
     }
 
     /// Compares a table. If a read is interrupted, by a migration or because it gave way to a user

@@ -5,7 +5,7 @@
 //! explains why both waits are needed.
 
 use super::error::VerifyError;
-use crate::limits::{VERIFY_CONFLICT_WAIT, VERIFY_WAIT};
+use crate::limits::VERIFY_WAIT;
 use futures::future::try_join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -118,7 +118,6 @@ impl ComparedServers {
             if safe.time >= time {
                 return Ok(safe);
             }
-            self.check_conflicts(started_at).await?;
             self.check_timeout(started_at, "the newest decision is not durable")?;
             sleep(POLL_INTERVAL).await;
         }
@@ -151,20 +150,6 @@ impl ComparedServers {
             self.check_timeout(started_at, "the streams have not caught up with their servers")?;
             sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Fails if a PostgreSQL replica keeps holding its readers because of a key conflict, which
-    /// only an operator can end. The error omits the key, because it may be logged.
-    async fn check_conflicts(&self, started_at: Instant) -> Result<(), VerifyError> {
-        if started_at.elapsed() < VERIFY_CONFLICT_WAIT || !self.inspector.is_read_directly() {
-            return Ok(());
-        }
-        let conflicts = self.inspector.conflicts().await;
-        let Some(table) = conflicts.keys().next() else { return Ok(()) };
-        Err(VerifyError::NotReady(format!(
-            "readers are held, because sources have different rows with one key in table {table}; \
-             untorn status names the key and the remedy"
-        )))
     }
 
     fn check_timeout(&self, started_at: Instant, what: &str) -> Result<(), VerifyError> {
