@@ -7,7 +7,7 @@
 //!
 //! [`monitor`] finds out whether the writers wait for the disk. [`pool`] has the sessions, and
 //! [`lookup`] their statements. A writer never waits for any of them, so their failures only cost
-//! time. Citus cannot run those statements on distributed tables, so nothing is measured there.
+//! time. Citus has no generic plans for distributed tables, so nothing is prefetched there.
 
 mod lookup;
 mod monitor;
