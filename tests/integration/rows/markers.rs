@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use untorn_support::daemon::{Daemon, json_lines, postgres_replica, source_of};
+use untorn_support::daemon::{Daemon, postgres_replica, source_of};
 use untorn_support::postgres::{Postgres, execute};
 
 /// Starts two servers with the accounts 0 to 49 and 100 to 149, all with balance 0. Some notes are
@@ -228,7 +228,7 @@ async fn parts_that_are_missing_late_twice_or_wrong_are_named_and_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cut_names_what_it_has_a_part_of_and_a_large_part_waits_like_a_small_one() {
+async fn a_large_part_waits_like_a_small_one_and_delays_a_cut() {
     let servers = servers().await;
     servers[0].execute("ALTER DATABASE postgres SET logical_decoding_work_mem = '64kB'").await;
     let mut daemon = start(&servers, "release = 'atomic'");
@@ -253,12 +253,13 @@ async fn a_cut_names_what_it_has_a_part_of_and_a_large_part_waits_like_a_small_o
     let cut = daemon.admin_command(&[
         "cut",
         "--no-archive-wait",
-        "--format",
-        "json",
+        "--timeout",
+        "3s",
         "--dir",
         dir.path().to_str().unwrap(),
     ]);
-    assert_eq!(json_lines(&cut)[0]["partial"], serde_json::json!(["large"]));
+    let refusal = String::from_utf8(cut.stderr).unwrap();
+    assert!(refusal.contains("marked transaction \"large\" would be split"), "{refusal}");
     servers[1].execute(&marked("large", 2, "SELECT")).await;
     until_sum(&daemon, 5007).await;
 }
