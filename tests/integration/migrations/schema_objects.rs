@@ -304,7 +304,6 @@ async fn another_order_of_columns_is_harmful_if_a_function_returns_the_rows() {
         CREATE TABLE history AS SELECT items AS item FROM items";
     site.sources[0].execute(users).await;
     site.replica.until_rows("TABLE items").await;
-    site.daemon.until_green();
     site.assert_same("SELECT quantity FROM listed()").await;
     assert_suspended(&site.replica, "TABLE renamed").await;
     for (query, phrase) in
