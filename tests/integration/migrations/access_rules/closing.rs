@@ -76,18 +76,23 @@ async fn a_reader_that_blocks_a_migration_keeps_no_old_definition_open() {
     let objects = "CREATE VIEW narrowed AS TABLE pay; CREATE VIEW dropped AS TABLE pay; GRANT SELECT ON narrowed, dropped TO ann, bob;
         CREATE FUNCTION allowed() RETURNS boolean RETURN true; CREATE TABLE docs AS SELECT 1 AS id; GRANT SELECT ON docs TO bob;
         ALTER TABLE docs ENABLE ROW LEVEL SECURITY; CREATE POLICY allowed ON docs USING (allowed())";
-    let site = Site::start_beside(&format!("{PAY}; {objects}"), "").await;
+    // With event triggers, the rows would wait for the reader.
+    let tables = format!("{LOG}; {PAY}; {objects}; ALTER ROLE bob LOGIN");
+    let site = Site::start_with(1, &tables, POLLING).await;
+    site.replica.execute("ALTER ROLE bob LOGIN").await;
 
     // The reader's lock keeps the old, wider definitions in place while the secret row arrives.
     let reader = site.replica.connect().await;
-    execute(&reader, "BEGIN; TABLE narrowed").await;
+    execute(&reader, "BEGIN; TABLE narrowed; TABLE dropped").await;
     let migration =
         "CREATE OR REPLACE VIEW narrowed AS SELECT * FROM pay WHERE who = 'ann'; DROP VIEW dropped;
         CREATE OR REPLACE FUNCTION allowed() RETURNS boolean RETURN false";
     site.deliver(0, &format!("{migration}; {SECRET}")).await;
-    for from in ["narrowed", "dropped", "docs"] {
+    for from in ["narrowed", "dropped"] {
         assert_eq!(count_as(&site.replica, "bob", from).await, None, "{from}");
     }
+    // The table is closed until its policy's function, which nobody has locked, is replaced.
+    assert_eq!(count_as(&site.replica, "bob", "docs").await.unwrap_or(0), 0);
     // `ann` keeps the view, because she may read its table anyway.
     assert_eq!(count_as(&site.replica, "ann", "narrowed").await, Some(2));
     site.until_trouble("access-denied").await;
