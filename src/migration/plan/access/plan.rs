@@ -78,6 +78,25 @@ struct Detachment<'a> {
     child: &'a str,
     parent: &'a str,
     server: &'a str,
+    source: &'a Schema,
+}
+
+impl Detachment<'_> {
+    /// Whether the source grants something on an ancestor that it does not grant on the child.
+    fn widens_access(&self, ancestor: &str) -> bool {
+        let schema = |name| split_name(name).map(|(schema, _)| schema);
+        // A role may lack USAGE on another schema.
+        let is_plain = schema(self.child) == schema(ancestor)
+            && !has_property(self.source, self.child, &Aspect::RowSecurity);
+        let is_covered = |role: &str, privileges: &Object| {
+            self.source.of_kind(self.child, Kind::Privileges).any(|(grant, known)| {
+                [role, PUBLIC].contains(&grant.grantee()) && covers_view(known, privileges)
+            })
+        };
+        self.source.of_kind(ancestor, Kind::Privileges).any(|(grant, privileges)| {
+            grants_any(privileges) && !(is_plain && is_covered(grant.grantee(), privileges))
+        })
+    }
 }
 
 /// The inputs of a [`Plan`]. In its methods, `known` is the replica's version of an object, and
@@ -172,9 +191,13 @@ impl<'a> Planner<'a> {
         }
 
         // The parent's privileges and policies apply to the rows of its children.
-        for &Detachment { child, parent, server } in detachments {
+        for detached in detachments {
+            let Detachment { child, parent, server, .. } = *detached;
             for table in self.replica.lineage(parent) {
-                causes.insert(table, format!("it shows {child}, which is detached at {server}"));
+                if detached.widens_access(table) {
+                    let cause = format!("it shows {child}, which is detached at {server}");
+                    causes.insert(table, cause);
+                }
                 outdated.push(table);
             }
         }
@@ -200,7 +223,12 @@ impl<'a> Planner<'a> {
                 let parent = Id::table(&link.name);
                 for Holder { server, schema, .. } in self.holders(table) {
                     if schema.has(&parent) && !schema.has(&link) {
-                        found.push(Detachment { child: &table.name, parent: &id.name, server });
+                        found.push(Detachment {
+                            child: &table.name,
+                            parent: &id.name,
+                            server,
+                            source: schema,
+                        });
                     }
                 }
             }

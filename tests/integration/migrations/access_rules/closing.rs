@@ -107,24 +107,25 @@ async fn a_reader_that_blocks_a_migration_keeps_no_old_definition_open() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_detached_partition_is_not_read_through_its_former_parent() {
     let tables = "CREATE ROLE ann; CREATE TABLE pay (id int PRIMARY KEY) PARTITION BY LIST (id);
-        CREATE TABLE kept PARTITION OF pay FOR VALUES IN (1); INSERT INTO pay VALUES (1);
-        CREATE TABLE gone PARTITION OF pay FOR VALUES IN (2);
-        CREATE VIEW report AS TABLE pay; GRANT SELECT ON pay, report TO ann";
-    let site = Site::start_beside(tables, "").await;
+        CREATE TABLE open PARTITION OF pay FOR VALUES IN (1);
+        CREATE TABLE secret PARTITION OF pay FOR VALUES IN (2);
+        CREATE VIEW report AS TABLE pay; GRANT SELECT ON pay, report, open TO ann";
+    let site = Site::start(2, &format!("{LOG}; {tables}")).await;
 
-    // The reader's lock keeps the partition attached.
-    let reader = site.replica.connect().await;
-    execute(&reader, "BEGIN; TABLE pay").await;
-    site.deliver(0, "ALTER TABLE pay DETACH PARTITION gone; INSERT INTO gone VALUES (2)").await;
+    // The replica detaches a partition with the last shard. `ann` may read the first one anyway.
+    site.deliver(0, "ALTER TABLE pay DETACH PARTITION open").await;
+    assert_eq!(count_as(&site.replica, "ann", "pay").await, Some(0));
+    let detach = "ALTER TABLE pay DETACH PARTITION secret";
+    site.deliver(0, &format!("{detach}; INSERT INTO secret VALUES (2)")).await;
     for from in ["pay", "report"] {
         assert_eq!(count_as(&site.replica, "ann", from).await, None, "{from}");
     }
     site.until_trouble("access-denied").await;
 
-    drop(reader);
+    site.deliver(1, &format!("{detach}; ALTER TABLE pay DETACH PARTITION open")).await;
     until_followed(&site.daemon).await;
     for from in ["pay", "report"] {
-        assert_eq!(count_as(&site.replica, "ann", from).await, Some(1), "{from}");
+        assert_eq!(count_as(&site.replica, "ann", from).await, Some(0), "{from}");
     }
 }
 
