@@ -323,6 +323,7 @@ impl Coverage<'_> {
     #[must_use]
     pub fn unsent(&self, visible: &BTreeSet<String>) -> BTreeSet<String> {
         let mut unlogged = BTreeSet::new();
+        let mut unpublished = BTreeSet::new();
         let mut candidates = BTreeSet::from_iter(self.marked.iter().map(String::as_str));
         for (name, objects) in self.sources.values().flat_map(|catalog| tables_of(catalog)) {
             if objects.is_partitioned(name) {
@@ -332,14 +333,18 @@ impl Coverage<'_> {
                 unlogged.insert(name);
                 candidates.insert(name);
             } else if !self.published.contains_key(name) {
-                candidates.insert(name);
+                unpublished.insert(name);
             }
         }
-        if candidates.is_empty() {
+        if candidates.is_empty() && unpublished.is_empty() {
             return BTreeSet::new();
         }
 
         let tables = BTreeMap::from_iter(tables_of(self.replica));
+        // Another source may have passed the name to a partitioned table, which is published only
+        // through its partitions.
+        unpublished.retain(|name| tables.get(name).is_some_and(|it| !it.is_partitioned(name)));
+        candidates.extend(unpublished);
         let mut unsent = BTreeSet::new();
         for name in candidates.into_iter().filter(|name| tables.contains_key(name)) {
             // A partition's rows may be sent under an ancestor's name.

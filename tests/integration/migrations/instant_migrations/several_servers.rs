@@ -267,6 +267,22 @@ async fn a_server_keeps_its_tables_while_another_swaps_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_partitioned_twin_is_readable_while_only_one_server_has_swapped_it_in() {
+    let tables = "CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (inet_server_port());
+        CREATE TABLE twin (LIKE t INCLUDING ALL) PARTITION BY RANGE (id);
+        CREATE TABLE rest PARTITION OF twin DEFAULT; INSERT INTO twin TABLE t";
+    let site = Site::start(2, tables).await;
+    for source in &site.sources {
+        source.execute("ALTER TABLE t RENAME TO retired; ALTER TABLE twin RENAME TO t").await;
+        site.replica
+            .until_rows("SELECT 1 FROM pg_class WHERE relname = 't' AND relkind = 'p'")
+            .await;
+        site.daemon.until_green();
+        assert_eq!(site.replica.execute("SELECT count(*) FROM t").await, ["2"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn rows_without_a_key_are_found_while_only_some_servers_have_dropped_a_column() {
     let site = Site::start(2, "CREATE TABLE t (id int, n int, plain int)").await;
     let before = site.copies();
