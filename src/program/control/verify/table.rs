@@ -10,7 +10,7 @@ use super::presentation::{self, Findings};
 use super::window::ComparedServers;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use untorn_api::limits::PAGE_BYTES;
 use untorn_api::presentation::SourcePresentation;
 use untorn_api::source::{CopyReader, Source};
@@ -104,14 +104,28 @@ impl ComparedTable {
         }
     }
 
+    async fn partly_dropped_columns(&self) -> Result<BTreeSet<String>, VerifyError> {
+        let name = self.name.clone();
+        self.servers
+            .query(move |coordinator| coordinator.state().tables.partly_dropped_columns(&name))
+            .await
+    }
+
+    /// Whether a source's rows are read with the default of a column that it has dropped, as if it
+    /// had yet to add that column.
+    pub(super) async fn fills_dropped_column(&self) -> Result<bool, VerifyError> {
+        let layouts = || self.source_columns.iter().filter(|layout| !layout.is_empty());
+        let is_in_all = |name: &String| {
+            layouts().all(|layout| layout.iter().any(|column| column.name == *name))
+        };
+        let dropped = self.partly_dropped_columns().await?;
+        Ok(dropped.iter().any(is_in_all))
+    }
+
     /// Chooses the columns to compare while only some sources have one. The log's current schema is
     /// that of a single source, and so may lack a column that the replica keeps for the others.
     pub(super) async fn allow_for_dropped_columns(&mut self) -> Result<(), VerifyError> {
-        let name = self.name.clone();
-        let dropped = self
-            .servers
-            .query(move |coordinator| coordinator.state().tables.partly_dropped_columns(&name))
-            .await?;
+        let dropped = self.partly_dropped_columns().await?;
         let is_abandoned = |column: &mut Column| !column.key && dropped.contains(&column.name);
         for Column { name, .. } in self.columns.extract_if(.., is_abandoned) {
             self.findings.uncompared.push(format!("column {name}, which a source has dropped"));

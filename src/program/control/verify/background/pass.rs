@@ -181,6 +181,9 @@ impl<'a> Pass<'a> {
         } else {
             table.describe_columns().await?.0
         };
+        if !self.record.needs_repair && table.fills_dropped_column().await? {
+            return obstructed("only some sources have dropped a column that has a default");
+        }
         table.add_unlogged_columns();
         let Some(schema) = table.compared_schema() else { return obstructed("no source has it") };
         Ok((Subject { table, candidate, schema }, estimate))
