@@ -121,5 +121,14 @@ async fn neither_load_nor_shards_that_differ_raise_an_alarm() {
         until_compared(&site, &["flags", "countries", "moods"]).await;
     }
     load.abort();
+
+    // The second shard's row keeps its last value at the replica, which is not the default.
+    site.at_sources("ALTER TABLE moods ADD n int DEFAULT 5").await;
+    site.at_sources("UPDATE moods SET n = 7").await;
+    until_true(site.replica(), "SELECT count(*) = 2 FROM moods WHERE to_json(moods) ->> 'n' = '7'")
+        .await;
+    site.sources[1].execute("ALTER TABLE moods DROP n").await;
+    let is_paused = "SELECT count(*) = 1 FROM untorn.comparisons WHERE note ~ 'dropped a column'";
+    until_true(site.replica(), is_paused).await;
     assert!(!site.daemon.log().contains("rows that differ"), "{}", site.daemon.log());
 }
