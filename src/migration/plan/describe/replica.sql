@@ -9,7 +9,8 @@ locked AS MATERIALIZED (
 -- This hides the statistics objects with which untorn makes tables unreadable.
 pg_statistic_ext AS NOT MATERIALIZED (
     SELECT tableoid, * FROM pg_catalog.pg_statistic_ext
-    WHERE stxnamespace IS DISTINCT FROM to_regnamespace('untorn'))
+    WHERE stxnamespace IS DISTINCT FROM to_regnamespace('untorn')
+        AND stxnamespace IS DISTINCT FROM to_regnamespace('untorn_notes_marks'))
 
 -- This gives a column that is being backfilled its real name.
 pg_attribute AS NOT MATERIALIZED (

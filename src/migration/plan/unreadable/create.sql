@@ -2,7 +2,8 @@
 -- Citus, which creates a table's shards before the workers know the table.
 SELECT name, CASE
     WHEN $3 THEN pg_catalog.format('SELECT untorn.mark_on_citus(%L, %L, %L)', name, mark,
-        pg_catalog.format('untorn.unreadable(%L::text, %L, %L)', name, $1::text, current_user))
+        pg_catalog.format('untorn_notes_marks.unreadable(%L::text, %L::text, %L::text)',
+            name, $1::text, current_user))
     ELSE pg_catalog.format('CREATE STATISTICS untorn.%I ON (untorn.unreadable(%L::regclass, %L, %L)) FROM %s',
         mark, name, $1::text, current_user, name) END AS statement
 FROM (

@@ -1,5 +1,5 @@
 -- The planner calls this function for every query of a marked table. It is declared IMMUTABLE only for that.
-CREATE OR REPLACE FUNCTION untorn.unreadable(relation anyelement, cause text, maintainer text) RETURNS boolean
+CREATE OR REPLACE FUNCTION untorn.unreadable(relation regclass, cause text, maintainer text) RETURNS boolean
     IMMUTABLE LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     -- untorn's role maintains the table, as may an administrator who acts like it. But no materialized view may be

@@ -10,6 +10,7 @@
 //! dropping one waits for readers. The marks are in the schema `untorn`, which descriptions omit.
 //!
 //! On Citus, each shard has a mark too (`citus.sql`), and creating those does wait for readers.
+//! They are in the schema `untorn_notes_marks`, in which the tables' owners may create objects.
 
 mod values;
 
@@ -80,6 +81,7 @@ impl Cause {
 }
 
 struct Mark {
+    /// The qualified name.
     name: String,
     cause: String,
     /// The table's quoted name.
@@ -119,7 +121,7 @@ impl Marks {
         tables: &BTreeSet<String>,
     ) -> Result<(), Failure> {
         let obsolete = self.of(cause).filter(|mark| !tables.contains(&mark.table));
-        let obsolete = Vec::from_iter(obsolete.map(|mark| format!("untorn.{}", quote(&mark.name))));
+        let obsolete = Vec::from_iter(obsolete.map(|mark| mark.name.as_str()));
         if !obsolete.is_empty() {
             // Citus's workers have marks only on the shards.
             sql.text(&format!("DROP STATISTICS IF EXISTS {}", obsolete.join(", "))).await?;
@@ -139,7 +141,8 @@ impl Marks {
         if has_citus {
             // The workers cannot read the coordinator's progress.
             let is_started = sql.text(&format!("SELECT true WHERE {IS_STARTED}")).await?.is_some();
-            sql.text(&function_sql(&is_started.to_string())).await?;
+            sql.text("CREATE SCHEMA IF NOT EXISTS untorn_notes_marks").await?;
+            sql.text(&citus_function_sql(is_started)).await?;
             for function in include_str!("citus.sql").split_inclusive("END $$;") {
                 sql.text(function).await?;
             }
@@ -175,6 +178,14 @@ fn function_sql(is_started: &str) -> String {
     include_str!("function.sql").replace(":code", CODE).replace(":is_started", is_started)
 }
 
+/// Like [`function_sql`], for the schema that has the marks on Citus. No overload that somebody
+/// creates there can match the arguments better.
+fn citus_function_sql(is_started: bool) -> String {
+    function_sql(&is_started.to_string())
+        .replace("untorn.unreadable", "untorn_notes_marks.unreadable")
+        .replace("relation regclass", "relation text")
+}
+
 /// Whether a mark that has failed can be created later, so that rows must wait for it. That is also
 /// the case if the server's lock table is full.
 fn is_temporary(failure: &Failure) -> bool {
@@ -205,7 +216,7 @@ pub struct UncopiedMarks(Vec<String>);
 impl UncopiedMarks {
     pub async fn load(sql: &Sql) -> Result<Self, Failure> {
         let marks = Marks::load(sql).await?;
-        let names = marks.of(Cause::Uncopied).map(|mark| format!("untorn.{}", quote(&mark.name)));
+        let names = marks.of(Cause::Uncopied).map(|mark| mark.name.clone());
         Ok(Self(names.collect()))
     }
 
@@ -215,7 +226,7 @@ impl UncopiedMarks {
         let batch = self.0.split_off(self.0.len().saturating_sub(count));
         // This is how Citus's workers learn that the remaining marks are ineffective.
         if sql.has_citus() && !self.0.is_empty() {
-            sql.text(&function_sql("true")).await?;
+            sql.text(&citus_function_sql(true)).await?;
         }
         if !batch.is_empty() {
             sql.text(&format!("DROP STATISTICS IF EXISTS {}", batch.join(", "))).await?;
@@ -226,6 +237,7 @@ impl UncopiedMarks {
 
 /// Makes all tables readable, for a promotion.
 pub async fn drop_marks(sql: &mut Sql) -> Result<(), Failure> {
+    sql.text("DROP SCHEMA IF EXISTS untorn_notes_marks CASCADE").await?;
     let functions = "untorn.unreadable, untorn.mark_shard, untorn.mark_on_citus";
     sql.text(&format!("DROP FUNCTION IF EXISTS {functions} CASCADE")).await.map(drop)
 }
