@@ -42,6 +42,8 @@ const DROPPED_AT_ONCE: usize = 500;
 /// On Citus it takes them for each shard, of which a table has 32 by default.
 const DROPPED_AT_ONCE_ON_CITUS: usize = 15;
 
+const DROP_CITUS_SCHEMA: &str = "DROP SCHEMA IF EXISTS untorn_notes_marks CASCADE";
+
 /// A condition for whether the first cut is visible.
 const IS_STARTED: &str = "EXISTS (SELECT FROM untorn.progress WHERE started)";
 
@@ -123,8 +125,7 @@ impl Marks {
         let obsolete = self.of(cause).filter(|mark| !tables.contains(&mark.table));
         let obsolete = Vec::from_iter(obsolete.map(|mark| mark.name.as_str()));
         if !obsolete.is_empty() {
-            // Citus's workers have marks only on the shards.
-            sql.text(&format!("DROP STATISTICS IF EXISTS {}", obsolete.join(", "))).await?;
+            drop_listed(sql, &obsolete.join(", ")).await?;
         }
 
         let marked = self.tables(cause);
@@ -171,6 +172,17 @@ impl Marks {
         }
         Ok(())
     }
+}
+
+/// Drops the marks in a comma-separated list.
+async fn drop_listed(sql: &mut Sql, names: &str) -> Result<(), Failure> {
+    // Citus's workers have marks only on the shards.
+    sql.text(&format!("DROP STATISTICS IF EXISTS {names}")).await?;
+    // The privileges on the schema would keep a former owner from being dropped.
+    if sql.has_citus() && Marks::load(sql).await?.0.is_empty() {
+        sql.text(DROP_CITUS_SCHEMA).await?;
+    }
+    Ok(())
 }
 
 /// Returns the statement that creates the marks' function. `is_started` is a condition in SQL.
@@ -229,7 +241,7 @@ impl UncopiedMarks {
             sql.text(&citus_function_sql(true)).await?;
         }
         if !batch.is_empty() {
-            sql.text(&format!("DROP STATISTICS IF EXISTS {}", batch.join(", "))).await?;
+            drop_listed(sql, &batch.join(", ")).await?;
         }
         Ok(!self.0.is_empty())
     }
@@ -237,7 +249,7 @@ impl UncopiedMarks {
 
 /// Makes all tables readable, for a promotion.
 pub async fn drop_marks(sql: &mut Sql) -> Result<(), Failure> {
-    sql.text("DROP SCHEMA IF EXISTS untorn_notes_marks CASCADE").await?;
+    sql.text(DROP_CITUS_SCHEMA).await?;
     let functions = "untorn.unreadable, untorn.mark_shard, untorn.mark_on_citus";
     sql.text(&format!("DROP FUNCTION IF EXISTS {functions} CASCADE")).await.map(drop)
 }

@@ -20,7 +20,7 @@ WHERE 'default_transaction_read_only=' || CASE setrole WHEN 0 THEN 'yes' ELSE 'n
 
 UNION ALL
 SELECT 'schema', format('DROP SCHEMA %I CASCADE;', nspname), NULL
-FROM pg_namespace WHERE nspname IN ('untorn_notes_guard', 'untorn_notes_own')
+FROM pg_namespace WHERE nspname IN ('untorn_notes_guard', 'untorn_notes_marks', 'untorn_notes_own')
 
 UNION ALL
 SELECT 'drop', format('DROP INDEX %s;', indexrelid::regclass), indrelid::regclass::text
