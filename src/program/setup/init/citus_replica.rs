@@ -1,12 +1,28 @@
 //! Prepares the workers of a Citus replica. Citus passes on neither passwords nor all privileges,
-//! so every run probes the workers as untorn's role, and repairs what is missing.
+//! so every run probes the workers as untorn's role, and repairs what is missing. It also keeps
+//! the functions that run as the administrator away from the workers.
 
 use super::context::Context;
 use super::report::Report;
-use super::script::Mode;
+use super::script::{Mode, Script};
 use super::secret;
 use untorn_pg_client::{Failure, Sql, literal};
 use untorn_replica::{WorkerFault, worker_faults};
+use untorn_schema::roles::SetupStep;
+
+/// Takes untorn's privileged functions out of Citus's management, whether this run or an earlier one
+/// has created them. Citus would create them on a new worker without their `REVOKE`.
+pub(super) async fn confine_functions(script: &mut Script<'_>) -> Result<(), Failure> {
+    let mut steps = Vec::new();
+    for row in script.sql.query(include_str!("citus_functions.sql"), &[]).await? {
+        let name: String = row.try_get("name")?;
+        let subject = format!("the removal of {name} from the Citus workers");
+        steps.push(SetupStep::new(subject, row.try_get("statements")?));
+    }
+    script.steps(&steps).await?;
+    script.describe("keep the functions that run as the administrator only at the coordinator");
+    Ok(())
+}
 
 async fn faults_of(sql: &mut Sql, role: &str) -> Result<Vec<WorkerFault>, Failure> {
     sql.text(&format!("SET ROLE {role}")).await?;

@@ -5,7 +5,7 @@
 //! tried. A refusal becomes an *obstacle* in the report if replication needs the grant, and
 //! otherwise a warning.
 
-use super::citus_replica::prepare_workers;
+use super::citus_replica::{confine_functions, prepare_workers};
 use super::context::Context;
 use super::imitation::{State, imitate_sources, prepare_following};
 use super::model::{Model, is_promoted};
@@ -123,6 +123,9 @@ impl ReplicaSetup<'_> {
         sql.adapt_to_citus().await?;
         let mut script = Script::begin(sql, role).await?;
         self.take_steps(&mut script).await?;
+        if script.sql.has_citus() && script.report.obstacles.is_empty() {
+            confine_functions(&mut script).await?;
+        }
         let mut report = script.end(self.mode).await?;
 
         if !sql.has_citus() || self.state == State::Promoted {
