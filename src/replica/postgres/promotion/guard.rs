@@ -11,6 +11,8 @@
 //! A restored dump thus accepts writes, and so does a replica that version 0.3.0 has promoted.
 //!
 //! The triggers that earlier releases have created call an *outer* function, which is like `reject`.
+//! So do those on Citus, where the condition would not work on a shard. Citus creates a moved
+//! shard's trigger as the table's owner, so PUBLIC may always use the outer function's schema there.
 
 use super::begin_before_promotion;
 use crate::error::sql_state;
@@ -84,6 +86,7 @@ struct Functions {
     may_create_schema: bool,
     /// Whether the triggers' conditions call `reject`.
     is_schema_public: bool,
+    has_citus: bool,
 }
 
 impl Functions {
@@ -95,16 +98,33 @@ impl Functions {
             outer_body: row.try_get("outer_body")?,
             may_create_schema: row.try_get("may_create_schema")?,
             is_schema_public: row.try_get("is_schema_public")?,
+            has_citus: row.try_get("has_citus")?,
         })
     }
 
     /// Whether the triggers treat writes this way.
     fn make(&self, writes: Writes) -> bool {
+        let must_be_public = writes == Writes::Rejected || self.has_citus;
         let is_outer_right = |body: &String| {
-            *body == writes.outer_body() && self.is_schema_public == (writes == Writes::Rejected)
+            *body == self.wanted_outer_body(writes) && self.is_schema_public == must_be_public
         };
         self.inner_body.as_deref().unwrap_or(ACCEPT) == writes.inner_body()
             && self.outer_body.as_ref().is_none_or(is_outer_right)
+    }
+
+    fn wanted_outer_body(&self, writes: Writes) -> String {
+        let body = writes.outer_body();
+        // Citus gives its workers the inner function only when that is defined. With another text,
+        // both functions are defined again in a database that has got Citus since.
+        if self.has_citus && writes == Writes::Rejected {
+            return format!("{body} -- with Citus");
+        }
+        body
+    }
+
+    /// Whether new triggers name only built-in functions.
+    fn uses_condition(&self) -> bool {
+        self.has_schema() && !self.has_citus
     }
 
     /// Whether [`SCHEMA`] is untorn's, or will be.
@@ -114,7 +134,7 @@ impl Functions {
 
     /// Returns the statement that creates a table's trigger.
     fn trigger_sql(&self, table: &str) -> String {
-        let action = if self.has_schema() {
+        let action = if self.uses_condition() {
             // The condition raises an error or is false, so this function is never called. A
             // promoted server parses the condition for each write, so keep it small. Role 0 is
             // PUBLIC. Where a dump was restored, any role may have created the schema, so its owner
@@ -133,6 +153,8 @@ impl Functions {
                 EXECUTE FUNCTION pg_catalog.suppress_redundant_updates_trigger()",
                 literal(table)
             )
+        } else if self.outer_body.is_some() {
+            format!("EXECUTE FUNCTION {SCHEMA}.guard()")
         } else {
             "EXECUTE FUNCTION untorn.guard()".to_owned()
         };
@@ -147,7 +169,7 @@ impl Functions {
     async fn unguarded(&self, sql: &mut Sql, oids: &[u32]) -> Result<[Vec<String>; 2], Failure> {
         let mut allowed = Vec::new();
         let mut denied = Vec::new();
-        for row in sql.query(UNGUARDED, &[&oids, &self.has_schema()]).await? {
+        for row in sql.query(UNGUARDED, &[&oids, &self.uses_condition()]).await? {
             let list = if row.try_get("is_allowed")? { &mut allowed } else { &mut denied };
             list.push(row.try_get("name")?);
         }
@@ -176,21 +198,36 @@ pub(super) async fn switch_sql(sql: &mut Sql, writes: Writes) -> Result<Option<S
 
     let mut statements = Vec::new();
     if functions.may_create_schema {
-        statements.push(format!("CREATE SCHEMA {SCHEMA}"));
+        let create = format!("CREATE SCHEMA {SCHEMA}");
+        statements.push(if functions.has_citus {
+            // The role may not create schemas on a worker that was added later. Citus creates this
+            // one there itself, once a function needs it.
+            format!(
+                "SET LOCAL citus.enable_ddl_propagation = off; {create};
+                 SET LOCAL citus.enable_ddl_propagation = on"
+            )
+        } else {
+            create
+        });
     }
     if lacks_outer {
         // The existing triggers follow their function.
         statements.push(format!("ALTER FUNCTION untorn.guard() SET SCHEMA {SCHEMA}"));
     }
     if functions.has_schema() {
-        statements.push(define(SCHEMA, &writes.outer_body()));
+        statements.push(define(SCHEMA, &functions.wanted_outer_body(writes)));
         let table = "(SELECT relname FROM pg_catalog.pg_class WHERE oid = $1)";
-        statements.push(match writes {
-            Writes::Rejected => format!(
+        let publish_reject = |body: &str| {
+            format!(
                 "CREATE OR REPLACE FUNCTION {SCHEMA}.reject(oid) RETURNS void LANGUAGE plpgsql AS {};
                  GRANT USAGE ON SCHEMA {SCHEMA} TO PUBLIC",
-                literal(&raise_like_inner(table, "RETURN"))
-            ),
+                literal(body)
+            )
+        };
+        statements.push(match writes {
+            Writes::Rejected => publish_reject(&raise_like_inner(table, "RETURN")),
+            // The schema stays public, so a trigger from before Citus still calls the function.
+            Writes::Accepted if functions.has_citus => publish_reject("BEGIN END"),
             Writes::Accepted => format!("REVOKE USAGE ON SCHEMA {SCHEMA} FROM PUBLIC"),
         });
     }
@@ -246,6 +283,7 @@ impl CatalogWatch {
 async fn guard(sql: &mut Sql, tables: Option<Vec<u32>>) -> Result<Unguarded, Failure> {
     let writes = if tables.is_some() { Writes::Rejected } else { Writes::Accepted };
     if let Some(switch) = switch_sql(sql, writes).await? {
+        sql.adapt_to_citus().await?;
         if !begin_before_promotion(sql).await? {
             // A promoted server must keep accepting writes.
             sql.text("COMMIT").await?;
@@ -266,7 +304,7 @@ pub(crate) async fn guard_new_tables(sql: &mut Sql, quoted: &[String]) -> Result
         return Ok(());
     }
     let functions = Functions::read(sql).await?;
-    if functions.has_schema() {
+    if functions.uses_condition() {
         let oids = find_tables(sql, quoted).await?;
         let [tables, _] = functions.unguarded(sql, &oids).await?;
         let statements = Vec::from_iter(tables.iter().map(|table| functions.trigger_sql(table)));
