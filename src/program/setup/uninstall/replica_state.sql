@@ -15,7 +15,9 @@ SELECT pg_get_userbyid(nspowner)::text AS owner,
                 !~ '^untorn($|[._])'
             AND NOT EXISTS (
                 SELECT FROM pg_trigger t
-                WHERE (t.tableoid, t.oid) = (d.classid, d.objid) AND tgname = 'untorn_guard'
+                WHERE (t.tableoid, t.oid) = (d.classid, d.objid)
+                    -- Citus appends a shard's ID.
+                    AND tgname ~ '^untorn_guard(_[0-9]+)?$'
             )
         -- The definition of a suspended object would be lost.
         UNION SELECT 'the suspended ' || (obj_description(oid, 'pg_proc')::jsonb ->> 'description')

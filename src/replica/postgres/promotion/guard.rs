@@ -132,7 +132,7 @@ impl Functions {
         self.may_create_schema || self.outer_body.is_some()
     }
 
-    /// Returns the statement that creates a table's trigger.
+    /// Returns the statements that create a table's trigger.
     fn trigger_sql(&self, table: &str) -> String {
         let action = if self.uses_condition() {
             // The condition raises an error or is false, so this function is never called. A
@@ -158,10 +158,16 @@ impl Functions {
         } else {
             "EXECUTE FUNCTION untorn.guard()".to_owned()
         };
-        format!(
-            "CREATE OR REPLACE TRIGGER untorn_guard
-             BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {table} {action}"
-        )
+        let create = |events: &str| {
+            format!("CREATE OR REPLACE TRIGGER untorn_guard BEFORE {events} ON {table} {action}")
+        };
+        let complete = create("INSERT OR UPDATE OR DELETE OR TRUNCATE");
+        if self.has_citus {
+            // Only the shards' triggers fire for rows, but Citus does not pass a trigger on to the
+            // shards if it includes TRUNCATE. So they keep the first form.
+            return format!("{}; {complete}", create("INSERT OR UPDATE OR DELETE"));
+        }
+        complete
     }
 
     /// Returns those of these tables that lack the trigger: first the ones on which the role may

@@ -7,6 +7,7 @@
 mod bank;
 mod cluster;
 mod following;
+mod new_worker;
 mod replica;
 mod source;
 mod unreadable;
