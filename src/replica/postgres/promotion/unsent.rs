@@ -7,6 +7,7 @@
 
 use super::{Promoter, Session, large_objects, unlogged};
 use crate::follow::Follower;
+use crate::sessions::citus::act_as_replica_on_workers;
 use crate::sessions::take_over::LOCK_TIMEOUT;
 use crate::tables::names::quoted;
 use std::collections::BTreeMap;
@@ -93,6 +94,10 @@ impl Session<'_> {
                 warnings.push(format!("table {table} has its rows from before it was excluded"));
             }
             outdated = unlogged;
+        }
+        if !outdated.is_empty() {
+            // A table that was replicated still rejects writes.
+            act_as_replica_on_workers(&mut self.sql).await?;
         }
         for table in outdated {
             self.sql.text(&format!("DELETE FROM ONLY {table}")).await?;

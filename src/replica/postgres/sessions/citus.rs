@@ -82,6 +82,18 @@ impl CitusSession {
     }
 }
 
+/// Keeps the shards' triggers from firing in the open transaction, in a session that has no
+/// [`CitusSession`]. Does nothing without Citus.
+pub async fn act_as_replica_on_workers(sql: &mut Sql) -> Result<(), Failure> {
+    if sql.has_citus() {
+        let for_workers = "SET LOCAL citus.propagate_set_commands = local;
+            SET LOCAL session_replication_role = replica;
+            SET LOCAL citus.propagate_set_commands = none";
+        sql.text(for_workers).await?;
+    }
+    Ok(())
+}
+
 /// Blocks commits, which keeps all nodes at the same cut, until the session closes.
 pub async fn block_commits(sql: &mut Sql) -> Result<(), Failure> {
     sql.text(BLOCK_COMMITS).await?;

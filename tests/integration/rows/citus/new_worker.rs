@@ -12,6 +12,8 @@ use untorn_support::postgres::Postgres;
 const SCHEMA: &str = "
     CREATE ROLE shop LOGIN; ALTER DATABASE postgres OWNER TO shop; SET ROLE shop;
     CREATE TABLE accounts (tenant_id int PRIMARY KEY, balance int);
+    CREATE TABLE sessions (tenant_id int PRIMARY KEY);
+    INSERT INTO sessions VALUES (1);
     INSERT INTO accounts SELECT generate_series(1, 20), 0";
 
 /// Lists the functions that run as the administrator, with their privileges.
@@ -65,7 +67,8 @@ async fn a_new_worker_takes_guarded_shards_and_no_privileged_functions() {
     set_up(&daemon);
     daemon.start();
     until_followed(&daemon).await;
-    coordinator.until_rows("SELECT 1 FROM pg_trigger WHERE tgname = 'untorn_guard'").await;
+    let guarded = "SELECT 1 FROM pg_trigger WHERE tgname = 'untorn_guard' HAVING count(*) = 2";
+    coordinator.until_rows(guarded).await;
 
     let functions = coordinator.execute(PRIVILEGED).await;
     assert!(!functions.is_empty());
@@ -93,9 +96,16 @@ async fn a_new_worker_takes_guarded_shards_and_no_privileged_functions() {
     sources[0].execute("UPDATE accounts SET balance = 1").await;
     coordinator.until_rows("SELECT 1 FROM accounts HAVING sum(balance) = 20").await;
 
+    // The promotion empties a table that is no longer replicated, despite its trigger.
+    sources[0].execute("DELETE FROM sessions; ALTER TABLE sessions SET UNLOGGED").await;
+    let marks = "SELECT 1 FROM pg_statistic_ext WHERE stxrelid = 'sessions'::regclass";
+    coordinator.until_rows(marks).await;
+    until_followed(&daemon).await;
+
     // The triggers outlast a promotion.
     let output = daemon.admin_command(&["promote", "--yes"]);
     assert!(output.status.success(), "{}", output_text(&output));
+    assert_eq!(coordinator.execute("SELECT count(*) FROM sessions").await, ["0"]);
     coordinator.execute(WRITE).await;
     move_shard(coordinator, first_worker).await;
     coordinator.execute(WRITE).await;
