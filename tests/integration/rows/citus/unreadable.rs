@@ -75,13 +75,13 @@ async fn incomplete_tables_fail_on_every_shard() {
     until_followed(&daemon).await;
     assert_eq!(coordinator.execute("SELECT count(*) FROM plans").await, ["2"]);
 
-    // One source has a partition for a row that the other puts into its default partition.
-    sources[0]
-        .execute(&format!("SET ROLE shop; {PARTITION}; INSERT INTO visits VALUES (1, 1)"))
-        .await;
-    coordinator.until_rows("TABLE visits").await;
+    // One source gets a partition for a row that the other has in its default partition.
     sources[1].execute("INSERT INTO visits VALUES (2, 2)").await;
-    coordinator.until_rows("TABLE visits_rest").await;
+    coordinator.until_rows("TABLE visits").await;
+    let partition = format!("SET ROLE shop; {PARTITION}; INSERT INTO visits VALUES (1, 1)");
+    sources[0].execute(&partition).await;
+    coordinator.until_rows("SELECT 1 FROM pg_class WHERE relname = 'visits_0'").await;
+    coordinator.until_rows("TABLE visits_0").await;
     for query in queries("visits") {
         let error = error_of(coordinator, &query).await;
         assert!(error.ends_with("lacks the rows of a detached partition"), "{query}: {error}");
