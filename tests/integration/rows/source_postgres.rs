@@ -627,6 +627,7 @@ async fn what_is_acknowledged_is_forgotten_by_the_server_and_nothing_else() {
     // Once acknowledged it is not sent again, and requesting it is an error.
     let upto = replay.resume.after;
     replay.stream().acknowledge(upto);
+    source.flushed().await.unwrap();
     while replay.stream().acknowledged() < upto {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
