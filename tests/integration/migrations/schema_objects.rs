@@ -317,6 +317,8 @@ async fn another_order_of_columns_is_harmful_if_a_function_returns_the_rows() {
     site.sources[0].execute("DROP TABLE history").await;
     site.replica.until_rows("SELECT true WHERE to_regclass('history') IS NULL").await;
     site.replica.execute("DROP TABLE items CASCADE").await;
+    let recopy = site.daemon.admin_command(&["recopy", "--table", "public.items"]);
+    assert!(recopy.status.success(), "{recopy:?}");
     site.replica.until_rows("SELECT true WHERE to_regclass('renamed') IS NOT NULL").await;
     until_followed(&site.daemon).await;
     site.assert_same("SELECT quantity, d FROM offers(), renamed").await;
