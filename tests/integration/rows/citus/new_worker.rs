@@ -1,5 +1,6 @@
 //! A real Citus replica that gets another worker.
 
+use super::bank::until_status_contains;
 use crate::migrations::follow_schema::until_followed;
 use crate::migrations::unreadable::error_of;
 use crate::tablets::cdc_source::output_text;
@@ -100,6 +101,9 @@ async fn a_new_worker_takes_guarded_shards_and_no_privileged_functions() {
     sources[0].execute("DELETE FROM sessions; ALTER TABLE sessions SET UNLOGGED").await;
     let marks = "SELECT 1 FROM pg_statistic_ext WHERE stxrelid = 'sessions'::regclass";
     coordinator.until_rows(marks).await;
+    until_status_contains(&daemon, "skip --table public.sessions").await;
+    let output = daemon.admin_command(&["skip", "--table", "public.sessions"]);
+    assert!(output.status.success(), "{}", output_text(&output));
     until_followed(&daemon).await;
 
     // The triggers outlast a promotion.
