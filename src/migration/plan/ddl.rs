@@ -269,16 +269,16 @@ pub(crate) fn retype(column: &Id, known: &Object, wanted: &Object) -> Vec<Attemp
         wanted.collate_clause()
     );
 
-    // The column may be `text` because the replica's domain or composite type is too short.
+    // The column may be `text` because the replica's domain or composite type is too narrow.
     let is_defined = wanted.definition.contains("\".\"");
     if known.type_name() == "text"
         && is_defined
         && !matches!(wanted.base_type_name(), "text" | "citext" | "bpchar")
     {
         alter = format!(
-            "SELECT (pg_catalog.count(*) || ' values would lose trailing spaces')::int \
+            "SELECT (pg_catalog.count(*) || ' values would lose spaces or digits')::int \
              FROM {parent} WHERE {} HAVING pg_catalog.count(*) > 0; {alter}",
-            crate::repairs::loses_spaces_sql(name, &wanted.definition)
+            crate::repairs::changes_value_sql(name, &wanted.definition)
         );
     }
 

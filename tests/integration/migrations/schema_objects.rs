@@ -325,16 +325,21 @@ async fn another_order_of_columns_is_harmful_if_a_function_returns_the_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shorter_type_of_another_source_cuts_off_no_spaces() {
-    let types = "CREATE DOMAIN code AS varchar(3); CREATE TYPE pair AS (a text, b varchar(3))";
+async fn a_narrower_type_of_another_source_changes_no_value() {
+    let types = "CREATE DOMAIN code AS varchar(3); CREATE TYPE pair AS (a text, b varchar(3));
+        CREATE DOMAIN price AS numeric(12, 3); CREATE TYPE stamp AS (at time(3))";
     let site = follow_schema::Site::start(2, types).await;
-    let longer = format!("DROP DOMAIN code; DROP TYPE pair; {}", types.replace('3', "9"));
+    let longer =
+        format!("DROP DOMAIN code, price; DROP TYPE pair, stamp; {}", types.replace('3', "6"));
     site.sources[1].execute(&longer).await;
     for source in &site.sources {
-        source.execute("CREATE TABLE t (id int PRIMARY KEY, c code, p pair)").await;
+        source
+            .execute("CREATE TABLE t (id int PRIMARY KEY, c code, p pair, n price, s stamp)")
+            .await;
     }
     site.daemon.until_green();
-    site.sources[1].execute("INSERT INTO t VALUES (1, 'abc  ', ROW('x', 'abc  '))").await;
+    let row = "1, 'abc  ', ROW('x', 'abc  '), 1.23456, ROW('10:00:00.12345')";
+    site.sources[1].execute(&format!("INSERT INTO t VALUES ({row})")).await;
     site.replica.until_rows("TABLE t").await;
 
     // A migration tries to give the columns their types again.

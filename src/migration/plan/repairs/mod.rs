@@ -102,16 +102,25 @@ pub fn widen(table: &str, column: &str, sql_type: &str) -> String {
     format!("ALTER TABLE {table} ALTER COLUMN {column} TYPE {sql_type};")
 }
 
-/// Returns the condition that a text would lose spaces as a value of this type. A `varchar(n)` cuts
-/// off excess ones without an error, even within a domain or a composite type.
+/// Returns the condition that this type would change a text's spaces or fractions. A modifier cuts
+/// and rounds those without an error, even within a domain or a composite type.
 #[must_use]
-pub fn loses_spaces_sql(text: &str, sql_type: &str) -> String {
+pub fn changes_value_sql(text: &str, sql_type: &str) -> String {
     let spaces = |text: &str| {
         format!(
             "pg_catalog.length({text}) - pg_catalog.length(pg_catalog.replace({text}, ' ', ''))"
         )
     };
-    format!("{} > {}", spaces(text), spaces(&format!("pg_catalog.concat({text}::{sql_type})")))
+    let fractions =
+        |text: &str| format!(r"pg_catalog.regexp_replace({text}, '([.][0-9]+)|.', E'\\1', 'g')");
+    let stored = format!("pg_catalog.concat({text}::{sql_type})");
+    format!(
+        "({} > {} OR {} <> {})",
+        spaces(text),
+        spaces(&stored),
+        fractions(text),
+        fractions(&stored)
+    )
 }
 
 /// Changes a column from the unquoted type `from` to any other type.

@@ -19,8 +19,8 @@ pub(crate) enum Digits {
 }
 
 impl Digits {
-    /// Parses the output of `format_type`. Arrays, domains, negative scales and intervals with
-    /// units are not checked.
+    /// Parses the output of `format_type`. Arrays, negative scales and intervals with units are not
+    /// checked.
     pub(crate) fn of(sql_type: &str) -> Option<Self> {
         let (name, rest) = sql_type.split_once('(')?;
         let (modifiers, suffix) = rest.split_once(')')?;

@@ -7,7 +7,7 @@
 use super::changes::ColumnValues;
 use crate::rows::changes::{Changes, ColumnarRows, TableChanges};
 use crate::rows::digits::Digits;
-use crate::tables::info::{InnerLimit, TableInfo};
+use crate::tables::info::TableInfo;
 use tokio_postgres::error::SqlState;
 use untorn_core::pg_text::array::TextArray;
 use untorn_core::pg_text::record;
@@ -38,26 +38,30 @@ pub(crate) enum SilentLimit {
     Length(usize),
     /// So does each element of a `varchar(n)[]`.
     ElementLength(usize),
-    /// So does each `varchar(n)` within a domain or a composite type.
-    InnerLengths,
     /// A number or a time is rounded.
     Digits(Digits),
+    /// A domain or a composite type has such limits within it.
+    Inner,
 }
 
 impl SilentLimit {
     /// Returns the limit of the column at `index`, if it has one.
     pub(crate) fn of(info: &TableInfo, index: usize) -> Option<Self> {
-        match info.inner_limits.get(index).map(Vec::as_slice) {
-            Some([only]) if only.path.is_empty() => return Some(Self::Length(only.length)),
-            Some([_, ..]) => return Some(Self::InnerLengths),
-            _ => {}
+        let mut inner = inner_limits(info, index);
+        match (inner.next(), inner.next()) {
+            (None, _) => Self::of_type(info, info.exact_types.get(index)?),
+            (Some(([], length @ Self::Length(_))), None) => Some(length),
+            (Some(_), _) => Some(Self::Inner),
         }
-        match info.exact_types.get(index)?.strip_prefix("character varying(") {
+    }
+
+    fn of_type(info: &TableInfo, exact_type: &str) -> Option<Self> {
+        match exact_type.strip_prefix("character varying(") {
             Some(rest) => match rest.split_once(')')? {
                 (length, "") => length.parse().ok().map(Self::Length),
                 (length, _) => length.parse().ok().map(Self::ElementLength),
             },
-            None => Digits::of_column(info, index).map(Self::Digits),
+            None => Digits::of(exact_type).filter(|_| info.follows_source).map(Self::Digits),
         }
     }
 
@@ -72,15 +76,19 @@ impl SilentLimit {
         match self {
             Self::Length(limit) if loses_spaces(text, limit) => Err(too_long()),
             Self::ElementLength(limit) if element_loses_spaces(text, limit) => Err(too_long()),
-            Self::InnerLengths if any_loses_spaces(text, &info.inner_limits[index]) => {
-                Err(too_long())
-            }
             Self::Digits(digits) if !digits.preserves(text) => {
                 Err(digits.rejection(column, sql_type))
             }
-            Self::Length(_) | Self::ElementLength(_) | Self::InnerLengths | Self::Digits(_) => {
+            Self::Inner => {
+                let text = String::from_utf8_lossy(text);
+                for (path, limit) in inner_limits(info, index) {
+                    for part in parts_at(&text, path) {
+                        limit.check(info, index, part.as_bytes())?;
+                    }
+                }
                 Ok(())
             }
+            Self::Length(_) | Self::ElementLength(_) | Self::Digits(_) => Ok(()),
         }
     }
 }
@@ -103,26 +111,23 @@ fn element_loses_spaces(text: &[u8], limit: usize) -> bool {
             .any(|it| loses_spaces(it.as_bytes(), limit))
 }
 
-/// Like [`loses_spaces`], for the strings within an array or a composite value.
-fn any_loses_spaces(text: &[u8], limits: &[InnerLimit]) -> bool {
-    // A string with spaces is in quotes, which an enclosing value may escape.
-    if !text.windows(2).any(|pair| pair == b" \"" || pair == b" \\") {
-        return false;
-    }
-    let text = String::from_utf8_lossy(text);
-    limits.iter().any(|limit| part_loses_spaces(&text, &limit.path, limit.length))
+/// Returns the limits within a column's type, each with its path.
+fn inner_limits(info: &TableInfo, index: usize) -> impl Iterator<Item = (&[usize], SilentLimit)> {
+    let all = info.inner_limits.get(index).into_iter().flatten();
+    all.filter_map(|inner| Some((&*inner.path, SilentLimit::of_type(info, &inner.exact_type)?)))
 }
 
-fn part_loses_spaces(text: &str, path: &[usize], limit: usize) -> bool {
-    match path.split_first() {
-        None => loses_spaces(text.as_bytes(), limit),
-        Some((0, rest)) => elements(text).iter().any(|it| part_loses_spaces(it, rest, limit)),
-        Some((number, rest)) => {
+/// Returns the values other than NULL that a path leads to within an array or a composite value.
+fn parts_at(text: &str, path: &[usize]) -> Vec<String> {
+    let Some((step, rest)) = path.split_first() else { return vec![text.to_owned()] };
+    let parts = match step.checked_sub(1) {
+        None => elements(text),
+        Some(field) => {
             let fields = record::parse(text).unwrap_or_default();
-            let field = fields.into_iter().nth(number - 1).flatten();
-            field.is_some_and(|field| part_loses_spaces(&field, rest, limit))
+            Vec::from_iter(fields.into_iter().nth(field).flatten())
         }
-    }
+    };
+    parts.iter().flat_map(|part| parts_at(part, rest)).collect()
 }
 
 /// Returns an array's elements except NULL, or none if the server will reject its text.
@@ -198,13 +203,22 @@ fn wider_type(exact: &str, text: &str) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
-    use super::{InnerLimit, any_loses_spaces, wider_type};
+    use super::{SilentLimit, wider_type};
+    use crate::rows::samples;
+    use crate::tables::info::InnerLimit;
 
     #[test]
-    fn only_the_field_with_the_length_loses_its_spaces() {
-        let limits = [InnerLimit::parse("0 2 3").unwrap()];
-        assert!(any_loses_spaces(br#"{NULL,"(a,\"abc \")"}"#, &limits));
-        assert!(!any_loses_spaces(br#"{"(\"abc \",\"ab \")","(a,)"}"#, &limits));
+    fn only_the_fields_with_a_modifier_are_limited() {
+        let mut info = samples::info();
+        info.follows_source = true;
+        let limits = ["0 2 :character varying(3)", "0 3 :numeric(5,1)"];
+        info.inner_limits = vec![limits.map(|limit| InnerLimit::parse(limit).unwrap()).into()];
+        let fits = |text: &str| {
+            SilentLimit::of(&info, 0).unwrap().check(&info, 0, text.as_bytes()).is_ok()
+        };
+        assert!(fits(r#"{"(\"abc \",\"ab \",1.5)","(1.25,,)"}"#));
+        assert!(!fits(r#"{NULL,"(a,\"abc \",)"}"#));
+        assert!(!fits(r#"{"(a,b,1.5)","(a,b,1.25)"}"#));
     }
 
     #[test]

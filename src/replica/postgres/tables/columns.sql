@@ -24,8 +24,8 @@ SELECT
                       UNION ALL SELECT atttypid, atttypmod, path || pg_catalog.row_number() OVER (ORDER BY attnum) || ' '
                       FROM pg_catalog.pg_attribute
                       WHERE attrelid = p.typrelid AND attnum > 0 AND NOT attisdropped) AS next)
-          SELECT path || modifier - 4 FROM parts
-          WHERE part = 'pg_catalog.varchar'::pg_catalog.regtype AND modifier > 4) AS inner_limits,
+          SELECT path || ':' || pg_catalog.format_type(part, modifier) FROM parts
+          WHERE part < 16384 AND modifier >= 0) AS inner_limits,
     a.attgenerated::text AS generated,
     a.attidentity = 'a' AS is_identity,
     a.attnotnull AND NOT a.atthasdef AND a.attidentity = '' AND t.typdefault IS NULL AS is_required,

@@ -24,21 +24,20 @@ pub struct ColumnInfo {
     pub type_name: String,
 }
 
-/// A `varchar(n)` within a domain or a composite type.
+/// A type with a modifier, such as `varchar(3)`, within a domain or a composite type.
 #[derive(Clone, Debug)]
 pub struct InnerLimit {
     /// The way to it: 0 for the elements of an array, and otherwise the number of a field.
     pub path: Vec<usize>,
-    pub length: usize,
+    pub exact_type: String,
 }
 
 impl InnerLimit {
-    /// Parses the steps of the path and then the length, separated by spaces.
+    /// Parses the steps of the path, a colon, and the output of `format_type`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let numbers = text.split(' ').map(|number| number.parse().ok());
-        let mut path: Vec<usize> = numbers.collect::<Option<_>>()?;
-        let length = path.pop()?;
-        Some(Self { path, length })
+        let (path, exact_type) = text.split_once(':')?;
+        let path = path.split_whitespace().map(|step| step.parse().ok()).collect::<Option<_>>()?;
+        Some(Self { path, exact_type: exact_type.to_owned() })
     }
 }
 
@@ -80,7 +79,7 @@ pub struct TableInfo {
     pub columns: Vec<ColumnInfo>,
     /// Each column's type on the server, with its precision or length.
     pub exact_types: Vec<String>,
-    /// The lengths within each column's type. The list may end early if the others have none.
+    /// The modifiers within each column's type. The list may end early if the others have none.
     pub inner_limits: Vec<Vec<InnerLimit>>,
     /// The columns that some version of the source's table lacks. They are NULL in rows that
     /// predate them.

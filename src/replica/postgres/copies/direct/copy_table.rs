@@ -19,7 +19,7 @@ use untorn_api::limits::PAGE_BYTES;
 use untorn_api::tablet::VersionedRow;
 use untorn_core::record::{Cell, Key, LogPosition, Row};
 use untorn_pg_client::{Failure, Sql, literal};
-use untorn_schema::repairs::loses_spaces_sql;
+use untorn_schema::repairs::changes_value_sql;
 use untorn_store::staging::{CopyId, Staging, placeholder};
 
 /// Creates or empties the list of keys whose copied rows are outdated. `locate` fills in `at`, the
@@ -307,9 +307,9 @@ impl CopyTable {
                 "CASE WHEN {value}::varchar({limit})[] = {value} IS NOT FALSE THEN {value} \
                  ELSE ARRAY[pg_catalog.repeat('.', {limit} + 1)]::{wanted} END"
             ),
-            Some(SilentLimit::InnerLengths) => format!(
-                "CASE WHEN {} THEN ({text} || ' is too long')::{wanted} ELSE {value} END",
-                loses_spaces_sql(&text, &self.info.exact_types[index])
+            Some(SilentLimit::Inner) => format!(
+                "CASE WHEN {} THEN ({text} || ' does not fit')::{wanted} ELSE {value} END",
+                changes_value_sql(&text, &self.info.exact_types[index])
             ),
             Some(SilentLimit::Digits(digits)) => {
                 let is_changed = digits.changes_sql(&value, &self.info.exact_types[index]);
