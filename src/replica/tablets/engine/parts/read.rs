@@ -91,8 +91,8 @@ pub(crate) fn page_of_each_stream<S: Store>(
     Ok(page.page)
 }
 
-/// Fails if two streams had different rows with one of a page's keys at its read point (rule "no
-/// choice"). `last` is the page's last key, if more rows follow.
+/// Fails if two streams had different rows with one of a page's keys at its read point
+/// (rule "no choice"). `last` is the page's last key, if more rows follow.
 pub(crate) fn check_past_duplicates<S: Store>(
     shared: &Shared<S>,
     request: &ReadRequest,
