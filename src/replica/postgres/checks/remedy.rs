@@ -185,6 +185,20 @@ pub(crate) async fn has_only_extension_rows(
     Ok(!sql.query(&query, &[&quoted]).await?.is_empty())
 }
 
+/// Returns a transaction in which an administrator can run these statements on tables that reject
+/// writes.
+pub(crate) async fn repair_sql(sql: &mut Sql, statements: &str) -> Result<String, Failure> {
+    let citus = "SELECT true FROM pg_catalog.pg_extension WHERE extname = 'citus'";
+    // The shards have triggers of their own.
+    let propagation = match sql.text(citus).await? {
+        Some(_) => "SET LOCAL citus.propagate_set_commands = local; ",
+        None => "",
+    };
+    Ok(format!(
+        "BEGIN; {propagation}SET LOCAL session_replication_role = replica; {statements} COMMIT;"
+    ))
+}
+
 /// Returns the problem for a table that already has rows before its first copy.
 pub(crate) async fn not_empty(
     sql: &mut Sql,
@@ -200,9 +214,7 @@ pub(crate) async fn not_empty(
     } else {
         // The server refuses to truncate a table that a foreign key references, and a table that
         // has been replicated before rejects writes.
-        format!(
-            "BEGIN; SET LOCAL session_replication_role = replica; DELETE FROM {relation}; COMMIT;"
-        )
+        repair_sql(sql, &format!("DELETE FROM {relation};")).await?
     };
     let message = format!(
         "table {quoted} already contains rows, but must be empty for the initial copy, unless \

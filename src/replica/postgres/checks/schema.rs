@@ -9,7 +9,7 @@
 use super::layouts::{
     Partitions, attached_problem, detached_problem, note_layouts, recopy_reason, rounding_problem,
 };
-use super::remedy::{advise_grants, is_source};
+use super::remedy::{advise_grants, is_source, repair_sql};
 use crate::error::sql_state;
 use crate::follow::{CatchUp, Follower};
 use crate::options::ReplicaOptions;
@@ -382,10 +382,12 @@ impl ReplicaSchema for SchemaCheck {
                     format!("table {table} still has rows of {source}, which no longer sends it");
                 let remedy =
                     format!("keep them with `{}`, or delete them", command("skip --table", table));
-                let sql = format!(
-                    "BEGIN; SET LOCAL session_replication_role = replica;\n\
-                     DELETE {rows};\nDELETE {displaced};\nCOMMIT;"
-                );
+                let mut session =
+                    catalog.take_session().await.map_err(|failure| catalog.problem(&failure))?;
+                let sql = repair_sql(&mut session, &format!("DELETE {rows};\nDELETE {displaced};"))
+                    .await
+                    .map_err(|failure| catalog.problem(&failure))?;
+                catalog.sql = Some(session);
                 let problem = catalog.target.label().problem(Kind::TableDropped, message);
                 let problem = problem.with_table(table).with_remedy(remedy);
                 return with_deletion(catalog, problem, table, sql).await.map(Some);
