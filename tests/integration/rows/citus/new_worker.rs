@@ -91,6 +91,9 @@ async fn a_new_worker_takes_guarded_shards_and_no_privileged_functions() {
         assert_eq!(worker.execute(PRIVILEGED).await, [""; 0]);
     }
 
+    let may_create = "SELECT has_database_privilege('untorn_writer', 'postgres', 'CREATE')";
+    assert_eq!(new_worker.execute(may_create).await, ["t"]);
+
     assert_rejects_writes(coordinator).await;
     move_shard(coordinator, &new_worker).await;
     assert_rejects_writes(coordinator).await;
