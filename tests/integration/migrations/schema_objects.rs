@@ -332,20 +332,27 @@ async fn a_narrower_type_of_another_source_changes_no_value() {
     let longer =
         format!("DROP DOMAIN code, price; DROP TYPE pair, stamp; {}", types.replace('3', "6"));
     site.sources[1].execute(&longer).await;
+    // One rejection converts all columns of a table, so each kind of limit has its own.
+    let tables = "CREATE TABLE t (id int PRIMARY KEY, c code, p pair);
+        CREATE TABLE prices (id int PRIMARY KEY, n price);
+        CREATE TABLE stamps (id int PRIMARY KEY, s stamp)";
     for source in &site.sources {
-        source
-            .execute("CREATE TABLE t (id int PRIMARY KEY, c code, p pair, n price, s stamp)")
-            .await;
+        source.execute(tables).await;
     }
-    site.daemon.until_green();
-    let row = "1, 'abc  ', ROW('x', 'abc  '), 1.23456, ROW('10:00:00.12345')";
-    site.sources[1].execute(&format!("INSERT INTO t VALUES ({row})")).await;
+    site.replica.until_rows("SELECT 1 FROM pg_tables WHERE tablename = 'stamps'").await;
+    let rows = "INSERT INTO t VALUES (1, 'abc  ', ROW('x', 'abc  '));
+        INSERT INTO prices VALUES (1, 1.23456);
+        INSERT INTO stamps VALUES (1, ROW('10:00:00.12345'))";
+    site.sources[1].execute(rows).await;
     site.replica.until_rows("TABLE t").await;
 
     // A migration tries to give the columns their types again.
-    site.sources[0].execute("COMMENT ON TABLE t IS 'later'").await;
+    let comments = "COMMENT ON TABLE t IS 'later'; COMMENT ON TABLE prices IS 'later'";
+    site.sources[0].execute(comments).await;
     site.daemon.until_green();
-    site.assert_rows("a longer type").await;
+    site.assert_rows("a wider type").await;
+    let digits = site.replica.execute("SELECT n::text, s::text FROM prices, stamps").await;
+    assert_eq!(digits, ["1.234560|(10:00:00.12345)"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
