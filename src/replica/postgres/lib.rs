@@ -265,7 +265,7 @@ impl TabletLeader for PostgresReplica {
     }
 
     async fn apply(&self, batch: ApplyBatch) -> Result<Applied, TabletError> {
-        self.applier.apply(batch).await
+        Box::pin(self.applier.apply(batch)).await
     }
 
     async fn read(&self, _request: ReadRequest) -> Result<ReadPage, TabletError> {
