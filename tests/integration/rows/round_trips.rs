@@ -166,7 +166,8 @@ async fn unchanged_tables_are_not_described_again() {
     site.sources[0].execute("CREATE INDEX by_id ON other (id)").await;
     site.replica.until_rows("SELECT 1 WHERE to_regclass('by_id') IS NOT NULL").await;
     site.insert_and_wait(2).await;
-    assert_eq!(at_replica.matching("pg_partition_ancestors").await, 0);
+    // The check for missing guards reads the ancestors too, but does not number them.
+    assert_eq!(at_replica.matching("pg_partition_ancestors[^ ]* WITH ORDINALITY").await, 0);
 
     // The descriptions are stored once the stream has passed a reading.
     site.daemon.until_green();
