@@ -80,6 +80,8 @@ async fn unlogged_and_excluded_tables_fail_until_they_are_copied() {
     }
     site.until_logged("could not refresh a materialized view").await;
     assert!(error_of(&site.replica, "TABLE counted").await.contains("not been populated"));
+    let like_citus = "SELECT worker_split_copy FROM blocked AS worker_split_copy";
+    assert_unreadable(&site.replica, like_citus).await;
     assert_eq!(site.replica.execute("SELECT id FROM parted WHERE id = 1").await, ["1"]);
     for maintenance in ["ANALYZE", "VACUUM FULL blocked", "CREATE INDEX own ON blocked (id)"] {
         site.replica.execute(maintenance).await;

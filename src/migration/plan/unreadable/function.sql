@@ -24,8 +24,10 @@ BEGIN
         RETURN true;
     END IF;
 
-    -- With these functions, Citus moves or splits a shard, and checks its foreign keys.
+    -- With these functions, Citus moves or splits a shard, and checks its foreign keys. Anybody can write such a
+    -- query, so it counts only for the marked tables' owners, who alone may create objects in that schema.
     IF current_query() ~ '^SELECT (pg_catalog[.])?worker_(copy_table_to_node|split_copy|apply_inter_shard_ddl_command)'
+        AND has_schema_privilege(session_user, to_regnamespace('untorn_notes_marks'), 'CREATE')
     THEN
         RETURN true;
     END IF;
