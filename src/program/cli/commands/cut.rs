@@ -72,9 +72,6 @@ pub async fn cut(args: &CutArgs, out: &mut impl Write) -> Result<(), CommandErro
              transactions to commit: {commit_count}"
         )?;
     }
-    for id in &cut.partial {
-        writeln!(out, "the cut contains only part of marked transaction {id:?}")?;
-    }
     Ok(())
 }
 
