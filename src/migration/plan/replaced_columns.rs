@@ -111,8 +111,11 @@ pub(crate) fn choose(
 
     let first = preferred.first()?.object;
     if preferred.iter().any(|version| all.iter().any(|other| version.misreads(*other))) {
+        if id.kind != Kind::View {
+            return None;
+        }
         let known = replica.get(id).filter(|known| is_suspended(known));
-        return suspended(id, known.unwrap_or(first), SUSPENDED).filter(|_| id.kind == Kind::View);
+        return suspended(id, known.unwrap_or(first), SUSPENDED);
     }
     // A server that has dropped a column has also taken it out of its definition.
     let answerable = preferred

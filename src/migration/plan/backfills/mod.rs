@@ -108,7 +108,10 @@ impl Backfills {
             && is_reader
             && known.definition.contains(UNFILLED_PREFIX)
         {
-            return suspended(id, known, SUSPENDED).filter(|_| id.kind != Kind::Function);
+            if id.kind == Kind::Function {
+                return None;
+            }
+            return suspended(id, known, SUSPENDED);
         }
         if self.awaited_by(id, wanted, replica).is_none() {
             return Some(wanted.clone());

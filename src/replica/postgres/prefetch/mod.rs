@@ -213,9 +213,9 @@ impl Stopwatch<'_> {
 
         // Only a slice that is suspiciously slow is worth asking the server about.
         let started_at = Instant::now();
-        let patience = SLOW_SLICE + SLOW_ROW.mul_f64(self.rows as f64);
+        let threshold = SLOW_SLICE + SLOW_ROW.mul_f64(self.rows as f64);
         let mut write = pin!(write);
-        let result = match tokio::time::timeout(patience, &mut write).await {
+        let result = match tokio::time::timeout(threshold, &mut write).await {
             Ok(result) => result,
             Err(_) => {
                 if !self.has_citus {

@@ -61,7 +61,8 @@ impl SilentLimit {
                 (length, "") => length.parse().ok().map(Self::Length),
                 (length, _) => length.parse().ok().map(Self::ElementLength),
             },
-            None => Digits::of(exact_type).filter(|_| info.follows_source).map(Self::Digits),
+            None if info.follows_source => Digits::of(exact_type).map(Self::Digits),
+            None => None,
         }
     }
 

@@ -184,7 +184,7 @@ impl<S: Store> TabletLeader for Engine<S> {
         let is_scan = request.key.is_none();
         self.read_on_reader(is_scan, move |shared| {
             let page = read::packed(shared, &request)?;
-            let last = page.last().filter(|_| page.more).map(|row| row.key);
+            let last = if page.more { page.last().map(|row| row.key) } else { None };
             read::check_past_duplicates(shared, &request, last)?;
             Ok(page)
         })
